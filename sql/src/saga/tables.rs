@@ -6,7 +6,7 @@ use corriere_core::Timestamp;
 use sqlx::any::AnyRow;
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
-use super::record::Status;
+use super::record::{Record, Status};
 use crate::dialect::Dialect;
 use crate::outbox::Driver;
 use crate::outbox::begin::begin;
@@ -31,8 +31,9 @@ pub(super) const SCHEMA: Schema = Schema {
 pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
 /// The start of the row name of a timeout. The name of its method follows.
 pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
-/// The time after which a timeout that no step has processed is sent again, because the broker may have lost it.
+/// The shortest time after which a timeout that no step has processed is sent again, because the broker may have lost it.
 pub(super) const TIMEOUT_RESEND_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_TIMEOUT_RESEND_INTERVAL: Duration = Duration::from_hours(24);
 const MAX_RELEASED_ROWS: usize = 100;
 const MAX_PURGED_ROWS: usize = 100_000;
 
@@ -79,10 +80,11 @@ impl Tables {
                 continue;
             }
             let held = [saga.as_str(), key.as_str(), name.as_str()];
-            if name.starts_with(TIMEOUT_PREFIX) {
+            if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
                 // The step that processes the timeout deletes the row. All copies have one key, so it fires once.
                 copy_to_outbox(&mut transaction, held).await?;
-                reschedule(&mut transaction, held, now.saturating_add(TIMEOUT_RESEND_INTERVAL)).await?;
+                let interval = resend_interval(&mut transaction, &saga, &key, method, now).await?;
+                reschedule(&mut transaction, held, now.saturating_add(interval)).await?;
             } else {
                 release(&mut transaction, held).await?;
             }
@@ -120,6 +122,26 @@ impl Tables {
         delete.execute(&mut *transaction).await?;
         transaction.commit().await
     }
+}
+
+/// Returns the time until the timeout of `method` is sent again, which is as long as it has been overdue. At a fixed
+/// interval, its copies would flood the outbox while the broker is down, or the queue while the listener is stopped.
+async fn resend_interval(
+    connection: &mut AnyConnection,
+    saga: &str,
+    key: &str,
+    method: &str,
+    now: Timestamp,
+) -> sqlx::Result<Duration> {
+    let select = "SELECT record FROM corriere_saga WHERE saga = ? AND instance_key = ?";
+    let select = sqlx::query(Any::dialect(connection).sql(select)).bind(saga).bind(key);
+    let row = select.fetch_optional(connection).await?;
+    // A corrupt record must not hold up the timeouts of other instances.
+    let json = row.and_then(|row| blob(&row, 0).ok()).unwrap_or_default();
+    let record = serde_json::from_slice::<Record>(&json).unwrap_or_default();
+    let due_at = record.timeouts.get(method).map_or(now.0, |(due_at, _)| *due_at);
+    let overdue = Duration::from_millis(now.0.saturating_sub(due_at));
+    Ok(overdue.clamp(TIMEOUT_RESEND_INTERVAL, MAX_TIMEOUT_RESEND_INTERVAL))
 }
 
 /// Moves a held message to the outbox. `row` is its primary key.

@@ -349,6 +349,20 @@ pub(super) async fn lost_timeout_is_sent_again_and_fires_once(url: &str) {
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 }
 
+pub(super) async fn unprocessed_timeout_is_sent_less_and_less_often(url: &str) {
+    let app = start(url).await;
+    let registry = app.application().listener_registry();
+    registry.stop(Tally::ALARM_DEF.id).await.unwrap();
+    app.send(OPENINGS, &action("a", Action::SetAlarm(600))).await;
+    for _ in 0..8 {
+        app.idle().await.advance(secs(600));
+    }
+    app.idle().await;
+    registry.start(Tally::ALARM_DEF.id).await.unwrap();
+    // It was sent when it became due, and 10, 20 and 40 minutes later.
+    app.settled(Tally::ALARM_DEF).await.acked().times(4);
+}
+
 pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &str) {
     let app = start_with(url, [Tally::OPENED, Tally::ADDED.queue("entries.*")]).await;
     app.send("queue://entries.eu,audit", &entry("a", 10)).await;

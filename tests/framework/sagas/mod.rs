@@ -63,6 +63,7 @@ on_each_database! {
     hard_cases::corrupt_instance_is_failing_until_it_is_retried_or_aborted,
     hard_cases::steps_that_wait_for_one_instance_take_no_connections,
     hard_cases::lost_timeout_is_sent_again_and_fires_once,
+    hard_cases::unprocessed_timeout_is_sent_less_and_less_often,
     hard_cases::held_copy_reaches_no_other_recipient_of_the_original,
     hard_cases::early_message_beyond_the_limit_is_dead_lettered,
     hard_cases::wildcard_method_receives_the_copy_from_each_destination,
