@@ -36,8 +36,11 @@ impl StoreShares {
     /// Returns the size of a share if `bytes` more would exceed the share of `user`.
     pub(crate) fn exceeded(&self, user: Option<&str>, bytes: u64) -> Option<u64> {
         let share = self.bytes_per_user?;
-        let used = self.ledger.account(user.unwrap_or_default()).used(Resource::BufferedBytes);
-        (used + bytes > share).then_some(share)
+        (self.used(user) + bytes > share).then_some(share)
+    }
+
+    pub(crate) fn used(&self, user: Option<&str>) -> u64 {
+        self.ledger.account(user.unwrap_or_default()).used(Resource::BufferedBytes)
     }
 
     /// Charges `bytes` to `user` without checking the share.

@@ -465,3 +465,44 @@ fn message_takes_a_share_of_the_store_until_it_is_rolled_back_or_consumed() {
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(harness.outcome(blocked), Some(&Ok(Confirmation::Done)));
 }
+
+#[test]
+fn pipeline_keeps_moving_when_its_input_fills_the_share_of_the_store() {
+    let (mut harness, [first, second, third]) = (start_nearly_full(), ["a", "b", "c"].map(queue));
+    harness.call_ok(EVE, send(half_share(message(&first, 1)), None));
+    harness.call_ok(EVE, open_consumer(1, "a", |_| ()));
+    harness.begin(EVE, 1);
+    harness.call_ok(EVE, send(half_share(message(&second, 2)), Some(TransactionId::Local(1))));
+    harness.commit(EVE, 1);
+    // One stage cannot take the room that the next needs, and a handler cannot exceed twice the share.
+    harness.call_ok(EVE, open_producer(2));
+    let Command::Send(mut again) = send(half_share(message(&second, 3)), None) else { unreachable!() };
+    again.producer = ProducerId(2);
+    let again = harness.submit(EVE, Command::Send(again));
+    harness.call_ok(EVE, send(half_share(message(&third, 4)), None));
+    let excess = harness.send(EVE, half_share(message(&queue("d"), 5)));
+    assert_eq!((harness.outcome(again), harness.outcome(excess)), (None, None));
+}
+
+#[test]
+fn repeating_schedule_waits_for_its_owners_share_of_the_store() {
+    let schedule_guard = Some(ScheduleGuard::new(|_, _| true));
+    let mut harness = Harness::with_config(BrokerConfig { schedule_guard, ..BrokerConfig::default() });
+    connect_user(&mut harness, EVE, "eve", Resource::Consumers, 10);
+    connect_user(&mut harness, ADA, "ada", Resource::Consumers, 10);
+    let q = queue("q");
+    let mut repeating = half_share(scheduled(&q, 1));
+    repeating.set_property("AMQ_SCHEDULED_PERIOD", 1_000_i64).unwrap();
+    repeating.set_property("AMQ_SCHEDULED_REPEAT", 4_i32).unwrap();
+    harness.call_ok(EVE, send(repeating, None));
+    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
+    harness.advance(2 * MINUTE);
+    assert_eq!(harness.stats(&q).pending, 1);
+
+    harness.call_ok(ADA, send(scheduled(&q, 2), None));
+    harness.advance(2 * MINUTE);
+    assert_eq!(harness.stats(&q).pending, 2, "another user's schedule should not wait");
+    harness.step(Input::StoreReserve { bytes: None });
+    harness.advance(MINUTE);
+    assert_eq!(harness.stats(&q).pending, 6);
+}

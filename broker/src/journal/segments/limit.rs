@@ -6,6 +6,9 @@ use super::{Segments, State};
 use crate::fs::{OpenMode, is_out_of_handles};
 use crate::journal::options::JournalOptions;
 
+/// The broker limits each user's share of the reserve, so most of a larger reserve could never be used.
+const MAX_RESERVE_BYTES: u64 = 1 << 30;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limit {
     bytes: u64,
@@ -70,12 +73,11 @@ impl Segments {
         }
     }
 
-    /// Returns the size of the reserve if it is in use. The reserve is the last eighth of the space for sends.
+    /// Returns the size of the reserve if it is in use.
     pub(crate) fn reserve_in_use(&self) -> Option<u64> {
         let limit = self.limit?;
         let capacity = limit.bytes.saturating_sub(limit.overhead);
-        // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
-        let reserve = (capacity / 8).max(2 * self.max_file_length).min(capacity / 2);
+        let reserve = reserve_bytes(capacity, self.max_file_length);
         self.check_growth(reserve, 0).is_err().then_some(reserve)
     }
 
@@ -121,5 +123,23 @@ impl Segments {
         let spare = self.state.lock().spares.last().cloned();
         let opened = spare.map(|spare| self.files.open(&spare, OpenMode::ReadOnly));
         !opened.is_some_and(|opened| opened.is_err_and(|error| is_out_of_handles(&error)))
+    }
+}
+
+/// Returns the size of the reserve, which is the last part of the `capacity` for sends.
+fn reserve_bytes(capacity: u64, segment_bytes: u64) -> u64 {
+    let eighth = (capacity / 8).min(MAX_RESERVE_BYTES);
+    // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
+    eighth.max(2 * segment_bytes).min(capacity / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::reserve_bytes;
+
+    #[test]
+    fn reserve_of_a_large_store_is_no_larger_than_its_users_can_fill() {
+        assert_eq!(reserve_bytes(4 << 30, 32 << 20), 512 << 20);
+        assert_eq!(reserve_bytes(50 << 30, 32 << 20), 1 << 30);
     }
 }

@@ -18,7 +18,7 @@ use corriere_core::{Destination, DiscardReason};
 use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
-use crate::machine::budget::ADMISSION_COST;
+use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage};
 use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
@@ -97,24 +97,43 @@ impl Machine {
         (!fits).then_some(Limit::BrokerMemory)
     }
 
-    pub(super) fn reached_store_share(&self, demand: &Demand) -> Option<Limit> {
+    /// Returns the size of a share of the store if a send does not fit its user's share without the overdraft.
+    pub(super) fn exceeded_store_share(&self, demand: &Demand) -> Option<u64> {
         if !demand.needs_store_share {
             return None;
         }
-        self.store_shares.exceeded(demand.user.as_deref(), demand.size + ENTRY_BYTES).map(Limit::StoreShare)
+        self.store_shares.exceeded(demand.user.as_deref(), demand.size + ENTRY_BYTES)
     }
 
-    /// Charges an accepted message to its sender's share of the store, if the store is nearly full.
-    pub(super) fn charge_store_share(&self, sender: ConnectionKey, routed: &mut RoutedMessage) {
-        if !self.store_shares.is_enforced() {
-            return;
+    /// Checks a send against its user's share of the store, with the same overdraft as for memory.
+    fn reached_store_share(&mut self, demand: &Demand) -> Option<Limit> {
+        let share = self.exceeded_store_share(demand)?;
+        let bytes = demand.size + ENTRY_BYTES;
+        let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
+        for recipient in self.destinations.recipients(&demand.destination) {
+            cost += ADMISSION_COST;
+            let Some(target) = self.destinations.find(&recipient) else { continue };
+            let queued = self.destinations.queues_of(target).map(Queue::charged_bytes).max().unwrap_or(0);
+            held = held.max(queued + self.destinations.incoming(target) * bytes);
+            has_idle_consumer |= self.has_idle_consumer(target);
+            cost += VISIT_COST * self.destinations.queue_count(target);
         }
+        self.context.budget().charge_admission(cost);
+        let is_awaited = demand.is_from_handler || (held == 0 && has_idle_consumer);
+        let needed = self.store_shares.used(demand.user.as_deref()) + bytes;
+        if is_awaited && needed <= overdraft_ceiling(share, held) {
+            return None;
+        }
+        Some(Limit::StoreShare(share))
+    }
+
+    /// Charges an accepted message to the share of `user`. Call this only while the store is nearly full.
+    pub(super) fn charge_store_share(&self, user: Option<&str>, routed: &mut RoutedMessage) {
         let parts = std::iter::once(&*routed).chain(&routed.forwards);
         let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
         if copies > 0 {
-            let (user, bytes) =
-                (self.clients.allowance_user(sender), routed.message.size() + ENTRY_BYTES * copies);
-            routed.set_store_charge(Some(&self.store_shares.charge(user.as_deref(), bytes)));
+            let bytes = routed.message.size() + ENTRY_BYTES * copies;
+            routed.set_store_charge(Some(&self.store_shares.charge(user, bytes)));
         }
     }
 
@@ -150,11 +169,7 @@ impl Machine {
         }
         let is_awaited =
             demand.is_from_handler || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
-        // A destination leaves as much of the overdraft unused as it holds, so the next stage of a pipeline
-        // finds room. The cap leaves some overdraft to a handler that sends to its own, full queue.
-        let limit = self.cache.limit();
-        let ceiling = limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2);
-        is_awaited && self.cache.used() + demand.size <= ceiling
+        is_awaited && self.cache.used() + demand.size <= overdraft_ceiling(self.cache.limit(), held)
     }
 
     /// Returns whether a send fits its user's allowance. `deciding` is the recipient that uses the most memory.
@@ -524,6 +539,14 @@ impl Machine {
         };
         format!("{consumer} on {}, {} messages pending", queue.destination(), queue.backlog().len())
     }
+}
+
+/// Returns the usage of a shared `limit` up to which the overdraft admits sends to a destination that has `held` of it.
+///
+/// A destination leaves as much of the overdraft unused as it holds, so the next stage of a pipeline finds room. The
+/// cap leaves some overdraft to a handler that sends to its own, full queue.
+fn overdraft_ceiling(limit: u64, held: u64) -> u64 {
+    limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2)
 }
 
 /// Returns how much of a destination's `limit` a send may use. Only a policy that blocks needs an overdraft.

@@ -19,6 +19,7 @@ use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::budget::{COPY_COST, CRON_COST, MAX_ATOMIC_COST};
+use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
@@ -36,7 +37,8 @@ use crate::store::{
 const MAX_FIRINGS: usize = 256;
 /// How often the broker retries a scheduled delivery that is waiting for free space, in milliseconds.
 const FULL_POLL_MILLIS: u64 = 50;
-/// The delay before retrying a scheduled delivery whose store write failed.
+/// The delay before retrying a scheduled delivery whose store write failed, or that exceeds its owner's share of the
+/// store.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
 /// each job could need a separate store read if the jobs were not sent in order of delivery time.
@@ -251,7 +253,7 @@ impl Machine {
     }
 
     /// Starts delivering a scheduled message (`job`) that is due, by queuing a store batch that appends the
-    /// message to `target`. Returns `false` if the delivery must wait.
+    /// message to `target`. Returns `false` if the delivery must wait, and the later jobs with it.
     fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
         let Some(entry) = self.destinations.entry(at).expected() else { return false };
         let (stored, due, firings, now) =
@@ -270,17 +272,32 @@ impl Machine {
             }
             return false;
         }
+        // The last delivery replaces its job in the store, but each earlier one is a further message.
+        let needs_store_share =
+            next.is_some() && self.store_shares.is_enforced() && self.needs_store(NO_CONNECTION, &message);
+        if needs_store_share
+            && let Some(share) =
+                self.store_shares.exceeded(job::owner(job), message.size() as u64 + ENTRY_BYTES)
+        {
+            self.warn_full(target, Limit::StoreShare(share), "scheduled messages are waiting");
+            // The job steps aside, because the jobs behind it may belong to other users.
+            self.postpone_job(at, now.saturating_add(RETRY_DELAY), 0);
+            return true;
+        }
         if !self.make_space_for_firing(&message, target, next.is_none()) {
             return false;
         }
         let mut routed = self.route_send(Arc::new(message), NO_CONNECTION);
-        if let Some(routed) = &mut routed {
-            routed.set_store_charge(
+        match &mut routed {
+            Some(routed) if needs_store_share => self.charge_store_share(job::owner(job), routed),
+            Some(routed) if next.is_none() => routed.set_store_charge(
                 self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)),
-            );
-        } else {
-            self.report_discard(target, DiscardReason::TemporaryDeleted);
-            next = None;
+            ),
+            Some(_) => {}
+            None => {
+                self.report_discard(target, DiscardReason::TemporaryDeleted);
+                next = None;
+            }
         }
         // A full store accepts a move, but not a copy.
         let reason = if next.is_some() { EnqueueReason::Copied } else { EnqueueReason::MovedIn };

@@ -171,7 +171,9 @@ impl Machine {
         };
         routed.charge = self.charge_job(request.connection, &message);
         self.charge_allowance(request.connection, &routed);
-        self.charge_store_share(request.connection, &mut routed);
+        if self.store_shares.is_enforced() {
+            self.charge_store_share(self.clients.allowance_user(request.connection).as_deref(), &mut routed);
+        }
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);

@@ -96,7 +96,8 @@ impl Machine {
         let own_limit = length.map(Limit::DestinationLength).or(memory.map(Limit::DestinationMemory));
         let mut blocked =
             self.admission.memory_waiters().iter().filter(|it| it.demand.destination == *destination);
-        let own_limit = own_limit.or_else(|| blocked.find_map(|it| self.reached_store_share(&it.demand)));
+        let own_limit = own_limit
+            .or_else(|| blocked.find_map(|it| self.exceeded_store_share(&it.demand).map(Limit::StoreShare)));
         match (own_limit, self.admission.store_full_reason()) {
             (None, Some(reason)) => format!("the store is full: {reason}"),
             (limit, _) => self.describe_limit(limit.unwrap_or(Limit::BrokerMemory)),

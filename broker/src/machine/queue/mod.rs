@@ -85,6 +85,8 @@ pub(crate) struct Queue {
     job_ids: Option<Box<JobIds>>,
     /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
     store_charges: BTreeMap<Position, Arc<Charge>>,
+    /// The sum of `store_charges`.
+    charged_bytes: u64,
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
@@ -125,6 +127,7 @@ impl Queue {
                 .with_last_value_key(last_value_key),
             kind,
             store_charges: BTreeMap::new(),
+            charged_bytes: 0,
             usage: Usage::default(),
             is_closed: false,
             last_store_sequence: Some(0),
@@ -218,10 +221,15 @@ impl Queue {
         self.store_charges.get(&position)
     }
 
+    pub(crate) fn charged_bytes(&self) -> u64 {
+        self.charged_bytes
+    }
+
     /// Keeps `charge` until the message at `position` is removed, if that message is stored.
     pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Charge>) {
         if self.stored_entry(position).is_some() {
             self.store_charges.insert(position, Arc::clone(charge));
+            self.charged_bytes += charge.amount();
         }
     }
 
@@ -437,9 +445,12 @@ impl Queue {
         if let Some(ids) = &mut self.job_ids {
             ids.remove(entry.message().job_key(), position);
         }
-        if self.store_charges.remove(&position).is_some() && self.store_charges.is_empty() {
-            // An emptied map keeps its last node.
-            self.store_charges = BTreeMap::new();
+        if let Some(charge) = self.store_charges.remove(&position) {
+            self.charged_bytes -= charge.amount();
+            if self.store_charges.is_empty() {
+                // An emptied map keeps its last node.
+                self.store_charges = BTreeMap::new();
+            }
         }
         self.shrink_if_empty();
         Some(entry)
