@@ -36,6 +36,8 @@ pub(crate) enum Timer {
     ResumeBinding,
     /// Resumes the search for blocked sends that now fit in memory.
     ResumeAdmission,
+    /// Resumes the search for blocked sends that must wait for the store since it became full.
+    ResumeStoreFull,
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.

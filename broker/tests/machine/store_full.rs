@@ -272,3 +272,22 @@ fn dead_lettering_is_deferred_while_store_is_full() {
     assert_eq!(harness.stats(&orders).dead_lettered, 1);
     assert_eq!(sequences(&harness.received(consumer)), [0; 0], "the message must not be redelivered");
 }
+
+#[test]
+fn many_sends_that_wait_for_memory_move_to_the_store_in_several_steps() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1, ..BrokerConfig::default() });
+    let orders = queue("orders");
+    let connections = [harness.connect(), harness.connect(), harness.connect()];
+    harness.call_ok(connections[0], send(non_persistent(&orders, 1), None));
+    let mut sends = Vec::new();
+    for (connection, first) in connections.into_iter().zip([1_000, 2_000, 3_000]) {
+        sends.extend((first..first + 1_000).map(|n| harness.send(connection, message(&orders, n))));
+    }
+    harness.finish_postponed();
+    report_full(&mut harness);
+    assert!(harness.finish_postponed() > 0);
+    harness.now = harness.now.saturating_add(Duration::from_secs(60));
+    harness.step(Input::Tick);
+    harness.finish_postponed();
+    assert!(sends.iter().all(|id| is_store_full(harness.outcome(*id))));
+}

@@ -61,10 +61,6 @@ impl BlockedSend {
     pub(crate) fn transaction(&self) -> Option<TransactionKey> {
         self.send.transaction.as_ref().map(|id| transaction_key(self.request.connection, id))
     }
-
-    fn temporary_destination(&self) -> Option<&Destination> {
-        Some(&self.demand.destination).filter(|destination| destination.is_temporary())
-    }
 }
 
 /// Identifies a FIFO queue of blocked sends. Sends in the same lane are admitted in arrival order, while
@@ -93,7 +89,7 @@ pub(crate) struct BlockedSends {
     lanes: BTreeMap<Lane, BTreeSet<u64>>,
     /// The oldest send of each lane.
     fronts: BTreeSet<u64>,
-    by_temporary: BTreeMap<Destination, BTreeSet<u64>>,
+    by_destination: BTreeMap<Destination, BTreeSet<u64>>,
 }
 
 impl BlockedSends {
@@ -103,9 +99,7 @@ impl BlockedSends {
         let (number, producer) = (blocked.request.number, blocked.request.producer_key());
         self.leave_lane(producer);
         self.by_producer.entry(producer).or_default().insert(number);
-        if let Some(destination) = blocked.temporary_destination() {
-            self.by_temporary.entry(destination.clone()).or_default().insert(number);
-        }
+        self.by_destination.entry(blocked.demand.destination.clone()).or_default().insert(number);
         self.sends.insert(number, (blocked, lane));
         self.enter_lane(producer);
     }
@@ -114,9 +108,7 @@ impl BlockedSends {
         let producer = self.get(number)?.0.request.producer_key();
         self.leave_lane(producer);
         let (blocked, _) = self.sends.remove(&number)?;
-        if let Some(destination) = blocked.temporary_destination() {
-            unindex(&mut self.by_temporary, destination, number);
-        }
+        unindex(&mut self.by_destination, &blocked.demand.destination, number);
         unindex(&mut self.by_producer, &producer, number);
         self.enter_lane(producer);
         Some(blocked)
@@ -174,12 +166,21 @@ impl BlockedSends {
         self.by_producer.contains_key(&producer)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &BlockedSend> {
-        self.sends.values().map(|(blocked, _)| blocked)
+    /// Returns the oldest send whose arrival number is at least `first`.
+    pub(crate) fn first_from(&self, first: u64) -> Option<&BlockedSend> {
+        self.sends.range(first..).next().map(|(_, (blocked, _))| blocked)
     }
 
-    pub(super) fn for_temporary(&self, destination: &Destination) -> impl Iterator<Item = u64> {
-        self.by_temporary.get(destination).into_iter().flatten().copied()
+    pub(crate) fn oldest_to(&self, destination: &Destination) -> Option<&BlockedSend> {
+        self.get(*self.by_destination.get(destination)?.first()?).map(|(blocked, _)| blocked)
+    }
+
+    pub(super) fn counts(&self) -> impl Iterator<Item = (&Destination, usize)> {
+        self.by_destination.iter().map(|(destination, numbers)| (destination, numbers.len()))
+    }
+
+    pub(super) fn for_destination(&self, destination: &Destination) -> impl Iterator<Item = u64> {
+        self.by_destination.get(destination).into_iter().flatten().copied()
     }
 
     pub(super) fn for_connection(&self, connection: ConnectionKey) -> impl Iterator<Item = u64> {

@@ -104,6 +104,8 @@ pub(crate) struct Admission {
     store_full: Option<Arc<str>>,
     /// Whether the store has reported free space since it was last full.
     store_has_space: bool,
+    /// The arrival number at which the search continues for sends in `for_memory` that must now wait for the store.
+    pub(crate) next_to_move: u64,
 }
 
 impl Admission {
@@ -157,8 +159,10 @@ impl Admission {
         Some(blocked.request.number)
     }
 
-    pub(crate) fn blocked_sends(&self) -> impl Iterator<Item = &BlockedSend> {
-        self.for_memory.iter().chain(self.for_store.iter())
+    /// Returns the destinations that the blocked sends name, each with a number of sends. A destination can appear
+    /// once for each wait queue.
+    pub(crate) fn blocked_counts(&self) -> impl Iterator<Item = (&Destination, usize)> {
+        self.for_memory.counts().chain(self.for_store.counts())
     }
 
     pub(crate) fn blocked(&self, number: u64) -> Option<&BlockedSend> {
@@ -207,7 +211,7 @@ impl Admission {
     /// Returns the sends to a temporary destination that are blocked. Each send is identified by its number
     /// in order of arrival.
     pub(crate) fn blocked_to(&self, temporary: &Destination) -> BTreeSet<u64> {
-        self.for_memory.for_temporary(temporary).chain(self.for_store.for_temporary(temporary)).collect()
+        self.for_memory.for_destination(temporary).chain(self.for_store.for_destination(temporary)).collect()
     }
 
     pub(crate) fn store_full_reason(&self) -> Option<&str> {
@@ -217,6 +221,7 @@ impl Admission {
     pub(crate) fn on_store_full(&mut self, reason: &Arc<str>) {
         self.store_full = Some(Arc::clone(reason));
         self.store_has_space = false;
+        self.next_to_move = 0;
     }
 
     pub(crate) fn on_store_space(&mut self) {

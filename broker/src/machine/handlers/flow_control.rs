@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
+use corriere_core::{Destination, Message};
 
 use crate::internal::public_name;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, TransactionKey};
+use crate::machine::ids::{ConnectionKey, Target, TransactionKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -129,6 +129,7 @@ impl Machine {
     fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
         if self.admission.memory_waiters().is_empty()
             || self.timers.is_postponed(Timer::ResumeAdmission)
+            || self.timers.is_postponed(Timer::ResumeStoreFull)
             || !self.admission.shortage().begin_review(self.cache.used())
         {
             return None;
@@ -257,17 +258,44 @@ impl Machine {
     /// space instead, so that they do not hold up non-persistent sends from other producers.
     pub(super) fn on_store_full(&mut self, reason: &Arc<str>) {
         self.admission.on_store_full(reason);
-        let waiters = self.admission.memory_waiters().iter();
-        let affected = waiters.filter(|it| self.needs_store(it.request.connection, &it.send.message));
-        for request in affected.map(|blocked| blocked.request).collect::<Vec<_>>() {
-            self.move_to_store_queue(&request);
+        self.move_memory_waiters();
+    }
+
+    /// Continues [`Self::on_store_full`] until the budget is spent. No send that waits for memory is admitted meanwhile.
+    pub(super) fn move_memory_waiters(&mut self) {
+        while self.admission.store_full_reason().is_some()
+            && let Some(blocked) = self.admission.memory_waiters().first_from(self.admission.next_to_move)
+        {
+            let (request, message) = (blocked.request, Arc::clone(&blocked.send.message));
+            if self.context.budget().is_spent() {
+                return self.timers.postpone(Timer::ResumeStoreFull);
+            }
+            self.admission.next_to_move = request.number + 1;
+            self.charge_store_check(&message);
+            if self.needs_store(request.connection, &message) {
+                self.move_to_store_queue(&request);
+            }
         }
+    }
+
+    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
+    fn charge_store_check(&mut self, message: &Message) {
+        let Some(to) = &message.headers().destination else { return };
+        let cost_of = |recipient: Destination| match self.destinations.find(&recipient) {
+            Some(Target::Topic(topic)) => {
+                ADMISSION_COST + self.destinations.durable_cost(topic, message.header_size())
+            }
+            _ => ADMISSION_COST,
+        };
+        let cost: u64 = self.destinations.recipients(to).map(cost_of).sum();
+        self.context.budget().charge(cost);
     }
 
     /// Moves the blocked send `first`, and all later sends from the same producer, from the queue of sends
     /// waiting for memory to the queue of sends waiting for store space.
     fn move_to_store_queue(&mut self, first: &SendRequest) {
         for blocked in self.admission.take_memory_waiters_from(first) {
+            self.charge_store_check(&blocked.send.message);
             self.wait_for_store(blocked);
         }
     }

@@ -1,7 +1,7 @@
 //! Monitoring queries.
 //!
 //! These queries run under the broker lock every few seconds. Their cost depends on the number of
-//! destinations, clients and blocked sends, and must never depend on the length of a backlog. The destinations are
+//! destinations and clients, and must never depend on the length of a backlog. The destinations are
 //! described one at a time, so that the caller can release the lock in between.
 
 use std::collections::BTreeMap;
@@ -33,13 +33,8 @@ impl Machine {
 
     /// Returns the number of blocked sends for each destination that has any.
     pub(crate) fn blocked_sends(&self) -> BTreeMap<Destination, usize> {
-        // Many sends can wait for one composite destination, whose recipients are costly to list.
-        let mut by_address: BTreeMap<&Destination, usize> = BTreeMap::new();
-        for send in self.admission.blocked_sends() {
-            *by_address.entry(&send.demand.destination).or_default() += 1;
-        }
         let mut blocked = BTreeMap::new();
-        for (address, count) in by_address {
+        for (address, count) in self.admission.blocked_counts() {
             for recipient in self.destinations.recipients(address) {
                 *blocked.entry(recipient).or_default() += count;
             }
@@ -94,10 +89,9 @@ impl Machine {
             limits.max_messages.filter(|limit| length + self.destinations.incoming(target) >= *limit);
         let memory = limits.memory_limit.filter(|limit| self.cache.used_by(target) >= *limit);
         let own_limit = length.map(Limit::DestinationLength).or(memory.map(Limit::DestinationMemory));
-        let mut blocked =
-            self.admission.memory_waiters().iter().filter(|it| it.demand.destination == *destination);
-        let own_limit = own_limit
-            .or_else(|| blocked.find_map(|it| self.exceeded_store_share(&it.demand).map(Limit::StoreShare)));
+        let oldest = self.admission.memory_waiters().oldest_to(destination);
+        let share = oldest.and_then(|it| self.exceeded_store_share(&it.demand));
+        let own_limit = own_limit.or(share.map(Limit::StoreShare));
         match (own_limit, self.admission.store_full_reason()) {
             (None, Some(reason)) => format!("the store is full: {reason}"),
             (limit, _) => self.describe_limit(limit.unwrap_or(Limit::BrokerMemory)),

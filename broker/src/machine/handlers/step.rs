@@ -153,6 +153,7 @@ impl Machine {
         match timer {
             // The caller admits blocked sends after every timer.
             Timer::ResumeAdmission => {}
+            Timer::ResumeStoreFull => self.move_memory_waiters(),
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) => self.on_redelivery_due(at),
