@@ -34,6 +34,10 @@ impl Usage {
         drop(self.charge.set(charge));
     }
 
+    pub(crate) fn release_charge(&mut self) {
+        self.charge = OnceCell::new();
+    }
+
     pub(crate) fn add_consumer(&self) -> UsageToken {
         self.token(&self.consumers)
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input, RequestId};
-use corriere_broker::store::StoreOperation;
+use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, RequestId};
+use corriere_broker::store::{StoreOperation, SubscriptionName};
 use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Credit, Event, ProviderError, RemotePeer, Subscribe,
@@ -242,6 +242,19 @@ fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_th
     assert_eq!(eve.used(Resource::Consumers), 0);
     harness.call_ok(EVE, Command::Unsubscribe { name: "first".into(), is_shared: false });
     harness.call_ok(EVE, durable(4, "topic://a", "second"));
+}
+
+#[test]
+fn renamed_durable_subscription_is_charged_to_its_new_owner() {
+    let (mut harness, eve) = start(Resource::DurableSubscriptions, 1);
+    let ada = eve.ledger().unwrap().account("ada");
+    harness.call_ok(EVE, open_consumer(1, "topic://a", |it| it.kind = SubscriptionKind::Durable("d".into())));
+    harness.call_ok(EVE, close_consumer(1));
+    let [from, to] =
+        ["eve/app", "ada/app"].map(|id| SubscriptionName { client_id: id.into(), name: "d".into() });
+    let request = AdminRequest::RenameSubscription(from, to);
+    harness.step(Input::Admin { request_id: RequestId(1_000), request });
+    assert_eq!([eve, ada].map(|it| it.used(Resource::DurableSubscriptions)), [0, 1]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
-use corriere_core::quota::{Account, Charge, Resource};
+use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -43,6 +43,8 @@ pub(crate) struct Clients {
     with_new_bodies: BTreeSet<ConsumerKey>,
     /// The name under which in-process and anonymous clients share an allowance. Unset until a user logs in.
     unnamed_user: Option<Arc<str>>,
+    /// The ledger of the users' accounts. Unset until a user logs in.
+    ledger: Option<Ledger>,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,7 @@ impl Clients {
     ) {
         if peer.as_deref().is_some_and(|peer| peer.verified_user.is_some()) {
             self.unnamed_user.get_or_insert_with(|| Arc::from(""));
+            self.ledger = peer.as_deref().and_then(|peer| peer.account.as_ref()?.ledger()).cloned();
         }
         let store_id = match peer.as_deref() {
             Some(RemotePeer { verified_user, .. }) => {
@@ -113,6 +116,10 @@ impl Clients {
     /// Returns the quota account of a remote connection.
     pub(crate) fn account(&self, key: ConnectionKey) -> Option<&Account> {
         self.connections.get(&key)?.peer.as_ref()?.account.as_ref()
+    }
+
+    pub(crate) fn ledger(&self) -> Option<&Ledger> {
+        self.ledger.as_ref()
     }
 
     /// Returns the user whose allowance a connection's sends may use, or `None` on a broker without users.

@@ -24,6 +24,11 @@ pub(crate) struct Swap {
 }
 
 impl Swap {
+    /// Returns the public name that the renamed subscription gets.
+    pub(crate) fn new_name(&self) -> &SubscriptionName {
+        &self.names[1]
+    }
+
     /// Returns the operation that stores the swap. The selector holds the four parts of the names, each as
     /// `LENGTH:TEXT`.
     pub(crate) fn store_operation(&self) -> Option<StoreOperation> {

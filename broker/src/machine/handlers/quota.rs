@@ -231,8 +231,7 @@ impl Machine {
 
     /// Charges a user for the durable subscriptions that were recovered from the store. Acceptors prefix a client
     /// id and the name of a shared subscription with the user's name, which identifies the owner.
-    pub(super) fn charge_recovered_durables(&self, connection: ConnectionKey) {
-        let Some(account) = self.clients.account(connection) else { return };
+    pub(super) fn charge_recovered_durables(&self, account: &Account) {
         let Some(user) = account.user() else { return };
         if account.used(Resource::DurableSubscriptions) > 0 {
             return;
@@ -243,11 +242,31 @@ impl Machine {
         let first = SubscriptionName { client_id: SHARED_CLIENT_ID.into(), name: prefix.as_str().into() };
         let shared = self.durables.range(&first, |it| it.is_shared() && it.name.starts_with(&prefix));
         for (name, key) in own.into_iter().chain(shared) {
-            let Some(topic) = self.destinations.name(Target::Queue(key)).expected() else { continue };
-            let amount = weight(footprint::of_durable(name, topic, self.destinations.durable_selector(key)));
-            let charge = account.charge_unchecked(Resource::DurableSubscriptions, amount);
-            self.destinations.set_charge(Target::Queue(key), charge);
+            self.charge_existing_durable(account, name, key);
         }
+    }
+
+    /// Moves the charge of a subscription that has been renamed to `public` to the user whom that name identifies.
+    pub(super) fn charge_new_owner(&mut self, public: &SubscriptionName) {
+        // Without a ledger, no user has connected yet, so none has been charged.
+        let Some(ledger) = self.clients.ledger() else { return };
+        let Some(durable) = self.durables.get(self.durables.stored_name(public)) else { return };
+        let Some(queue) = self.destinations.queue_mut(durable.queue).expected() else { return };
+        queue.usage_mut().release_charge();
+        let prefixed = if public.is_shared() { &public.name } else { &public.client_id };
+        let Some((user, _)) = prefixed.split_once('/') else { return };
+        let account = ledger.account(user);
+        // This must come first, because it skips a user who has been charged for any subscription.
+        self.charge_recovered_durables(&account);
+        self.charge_existing_durable(&account, public, durable.queue);
+    }
+
+    /// Charges `account` for a durable subscription, unless it is charged already.
+    fn charge_existing_durable(&self, account: &Account, name: &SubscriptionName, key: QueueKey) {
+        let Some(topic) = self.destinations.name(Target::Queue(key)).expected() else { return };
+        let amount = weight(footprint::of_durable(name, topic, self.destinations.durable_selector(key)));
+        let charge = account.charge_unchecked(Resource::DurableSubscriptions, amount);
+        self.destinations.set_charge(Target::Queue(key), charge);
     }
 }
 

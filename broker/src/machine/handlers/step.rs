@@ -180,7 +180,9 @@ impl Machine {
         match input {
             Input::Connect { connection, identity, client_id, peer } => {
                 self.clients.connect(connection, identity, client_id, peer, self.context.now());
-                self.charge_recovered_durables(connection);
+                if let Some(account) = self.clients.account(connection) {
+                    self.charge_recovered_durables(account);
+                }
                 self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
@@ -417,6 +419,9 @@ impl Machine {
                 }
                 OnStored::Rename(swap) => {
                     self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations);
+                    if outcome.is_ok() {
+                        self.charge_new_owner(swap.new_name());
+                    }
                 }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {

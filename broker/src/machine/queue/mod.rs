@@ -237,6 +237,10 @@ impl Queue {
         &self.usage
     }
 
+    pub(crate) fn usage_mut(&mut self) -> &mut Usage {
+        &mut self.usage
+    }
+
     /// Returns the length limit that the queue exceeds, if any. The caller must then drop a message.
     pub(crate) fn overflow(&self) -> Option<Overflow> {
         let limits = &self.policy.limits;
