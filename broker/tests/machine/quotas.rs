@@ -270,7 +270,7 @@ fn durable_selectors_of_one_user_obstruct_neither_publishers_nor_other_subscribe
         })
     };
     let accepted = (1..=200).filter(|n| harness.call(EVE, durable(*n, "p LIKE '%b%'")).is_ok()).count();
-    assert!((100..130).contains(&accepted), "{accepted}");
+    assert!((25..35).contains(&accepted), "{accepted}");
     harness.call_ok(ADA, durable(1, "p LIKE '%a%'"));
 
     let topic = Destination::topic("t").unwrap();

@@ -16,8 +16,8 @@ use crate::machine::state::Machine;
 const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
 /// The cost up to which a selector is always accepted, whatever other subscribers have asked for.
 const SIMPLE_SELECTOR_COST: u64 = 10_000;
-/// The most that one user's durable selectors may cost for a message with the largest headers. It is about 120 scans.
-const MAX_USER_SELECTOR_COST: u64 = 2 * MAX_ATOMIC_COST;
+/// The most that one user's durable selectors may cost for a message with the largest headers. It is about 30 scans.
+const MAX_USER_SELECTOR_COST: u64 = MAX_ATOMIC_COST / 2;
 
 impl Machine {
     pub(super) fn check_send_cost(&self, message: &Message) -> Result<(), ProviderError> {
