@@ -153,6 +153,7 @@ impl Machine {
         match timer {
             // The caller admits blocked sends after every timer.
             Timer::ResumeAdmission => {}
+            Timer::ResumeStoreFull => self.move_memory_waiters(),
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) => self.on_redelivery_due(at),
@@ -179,7 +180,9 @@ impl Machine {
         match input {
             Input::Connect { connection, identity, client_id, peer } => {
                 self.clients.connect(connection, identity, client_id, peer, self.context.now());
-                self.charge_recovered_durables(connection);
+                if let Some(account) = self.clients.account(connection) {
+                    self.charge_recovered_durables(account);
+                }
                 self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
@@ -416,6 +419,9 @@ impl Machine {
                 }
                 OnStored::Rename(swap) => {
                     self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations);
+                    if outcome.is_ok() {
+                        self.charge_new_owner(swap.new_name());
+                    }
                 }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {
