@@ -10,10 +10,11 @@
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
-//! Acknowledgements, closes, commits and rollbacks follow neither rule. They cannot be rejected for their size, and
-//! later commands must see their whole effect, so they take time in proportion to the messages that they settle.
-//! `unsettled.rs` limits those messages for each consumer and for each connection's transactions, but by default to
-//! far more than one step's budget. Closing a session or connection still takes that time for each of its consumers.
+//! Acknowledgements and closes are interrupted too, but later commands must see their whole effect. Those commands
+//! therefore wait for them. See `settlements.rs`.
+//!
+//! Commits and rollbacks follow neither rule. They take time in proportion to their messages, which `unsettled.rs`
+//! limits.
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;
@@ -28,6 +29,10 @@ pub(crate) const VISIT_COST: u64 = 16;
 pub(crate) const MESSAGE_COST: u64 = 128;
 /// The cost of firing a message's timer and changing the message's state.
 pub(crate) const TIMER_COST: u64 = 500;
+/// The cost of acknowledging or requeuing a message.
+pub(crate) const SETTLE_COST: u64 = 500;
+/// The cost of handling an input that has waited for a settlement.
+pub(crate) const INPUT_COST: u64 = 4_000;
 /// The cost of making and storing a copy of a message.
 pub(crate) const COPY_COST: u64 = 1_000;
 /// The cost of checking a send against the limits of one destination, and of applying its full policy.
@@ -43,6 +48,9 @@ pub(crate) struct WorkBudget {
     /// The work of checking sends against their limits. Every change repeats the review of the blocked sends, so it
     /// would otherwise take the whole budget each time that postponed work is resumed.
     spent_on_admission: u64,
+    /// The work of settling messages. It is counted separately, so that it leaves the budget for the dispatch that it
+    /// makes possible.
+    spent_on_settlement: u64,
 }
 
 impl WorkBudget {
@@ -61,6 +69,14 @@ impl WorkBudget {
     /// Returns whether the remaining blocked sends must wait for a later step.
     pub(crate) fn is_spent_for_admission(&self) -> bool {
         self.is_spent() || self.spent_on_admission >= ADMISSION_STEP_COST
+    }
+
+    pub(crate) fn charge_settlement(&mut self, cost: u64) {
+        self.spent_on_settlement += cost;
+    }
+
+    pub(crate) fn is_spent_for_settlement(&self) -> bool {
+        self.spent_on_settlement >= STEP_COST
     }
 
     pub(crate) fn spent(&self) -> u64 {

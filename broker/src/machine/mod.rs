@@ -26,6 +26,7 @@ mod paging;
 mod queue;
 mod scheduler;
 mod sequence_map;
+mod settlements;
 mod state;
 mod store_shares;
 mod store_writes;

@@ -16,6 +16,7 @@ use super::ids::{ConnectionKey, transaction_key};
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::scheduler::Scheduler;
+use super::settlements::Settlements;
 use super::store_shares::StoreShares;
 use super::store_writes::StoreWrites;
 use super::timers::Timers;
@@ -71,6 +72,7 @@ pub struct Machine {
     pub(super) duplicate_ids: DuplicateIds,
     /// `None` unless the duplicate ids are still being loaded after a restart.
     pub(super) held: Option<HeldInputs>,
+    pub(super) settlements: Settlements,
     pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
@@ -100,6 +102,7 @@ impl Machine {
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
             held: None,
+            settlements: Settlements::default(),
             scheduler: Scheduler::new(&config),
             cache: MessageCache::new(config.memory_limit),
             pager: Pager::new(false, &config),
@@ -136,6 +139,11 @@ impl Machine {
     #[must_use]
     pub fn pending_writes(&self) -> usize {
         self.writes.in_flight()
+    }
+
+    /// Returns whether an operation that settles many messages needs further ticks.
+    pub(crate) fn is_settling(&self) -> bool {
+        !self.settlements.is_empty()
     }
 
     /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure of work.

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use corriere_core::Timestamp;
 
-use super::ids::{ConsumerKey, EntryKey, QueueKey, TopicKey};
+use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
 
 /// A timed event. Timers with the same due time fire in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,8 +28,10 @@ pub(crate) enum Timer {
     CheckSlowConsumers,
     /// Resumes a queue's dispatch scan after the scan yielded to other work.
     ResumeDispatch(QueueKey),
-    /// Resumes a browser's scan after the scan yielded to other work.
-    ResumeBrowse(ConsumerKey),
+    /// Resumes a browser's scan or a consumer's redeliveries after they yielded to other work.
+    ResumeConsumer(ConsumerKey),
+    /// Continues a connection's unfinished operations, and then the inputs that wait for them.
+    ResumeSettlement(ConnectionKey),
     /// Resumes offering a topic's messages to its non-durable subscriptions.
     ResumePublish(TopicKey),
     /// Resumes choosing the subscribers of uncommitted messages, so that they can leave memory.

@@ -410,6 +410,9 @@ impl BrokerRuntime {
         for connection in connections.keys() {
             self.step(state, Input::Disconnected { connection: *connection });
         }
+        while state.machine.is_settling() && state.stopped.is_none() {
+            self.step(state, Input::Tick);
+        }
         state.connections = connections;
     }
 

@@ -531,6 +531,7 @@ fn dead_letters_that_a_full_store_rejected_are_retried_in_order_over_several_ste
     let consumer = harness.consumer(connection, &orders, window(u32::MAX));
     harness.store_paused = true;
     harness.submit(connection, acknowledge(consumer, 1, COUNT, poison(), None));
+    harness.finish_postponed();
     while !harness.pending_batches.is_empty() {
         let full = StoreError::Full { reason: "all segments are in use".into() };
         let outcome = if harness.is_move_next() { Err(full) } else { Ok(()) };

@@ -34,6 +34,7 @@ mod recovery;
 mod redelivery;
 mod routing;
 mod selection;
+mod settlement;
 mod slow_consumers;
 mod spill;
 mod store_full;

@@ -256,10 +256,14 @@ impl Consumer {
         self.is_closed
     }
 
-    /// Closes the consumer and returns the messages that were reserved for redelivery to it.
-    pub(crate) fn close(&mut self) -> BTreeSet<EntryKey> {
+    /// Closes the consumer. The caller must release the messages that are reserved for redelivery to it.
+    pub(crate) fn close(&mut self) {
         self.is_closed = true;
-        std::mem::take(&mut self.reserved)
+    }
+
+    /// Returns the number of the latest delivery.
+    pub(crate) fn last_number(&self) -> u64 {
+        self.last_number
     }
 
     /// Returns the number of additional messages that may be dispatched.
@@ -397,8 +401,8 @@ impl Consumer {
         })
     }
 
-    /// Returns `true` if this consumer is waiting for a store read or selector scan that may yield its next
-    /// message. The broker delays its reply to a subscribe or drain request during this wait.
+    /// Returns `true` if this consumer is waiting for a store read, a selector scan or a later step that may yield its
+    /// next message. The broker delays its reply to a subscribe or drain request during this wait.
     ///
     /// A consumer with explicit credit waits for the whole scan, because an early reply to its drain request
     /// would wrongly tell the client that no message matches.
@@ -412,8 +416,9 @@ impl Consumer {
             Flow::Window { .. } => SCAN_BUDGET,
         };
         match self.first_reserved() {
-            Some(at) => entry_in(queue, at)
-                .is_some_and(|entry| entry.awaits_expiry(now) || (entry.is_due(now) && entry.is_paged_out())),
+            Some(at) => {
+                entry_in(queue, at).is_some_and(|entry| entry.awaits_expiry(now) || entry.is_due(now))
+            }
             None => {
                 queue.dispatcher().scan_progress(self.key, queue.backlog()).is_some_and(|it| it < max_skipped)
             }
@@ -485,14 +490,12 @@ impl Consumer {
         })
     }
 
-    /// Handles a client's redelivery request. Returns `true` if the consumer is still open, so that messages
-    /// can be redelivered to it.
+    /// Handles a client's redelivery request.
     ///
     /// The client and the broker each keep a counter of redelivery requests, called the epoch. To keep both
     /// counters equal, this method increments the epoch even if there is nothing to redeliver.
-    pub(crate) fn begin_redelivery(&mut self) -> bool {
+    pub(crate) fn begin_redelivery(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
-        !self.is_closed
     }
 
     /// Marks the messages covered by `ack` as delivered to the application. The ack's kind and range

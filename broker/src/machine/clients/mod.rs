@@ -296,9 +296,12 @@ impl Clients {
         ids.filter_map(move |id| self.consumer((key, *id))).filter(|it| !it.is_closed())
     }
 
-    /// Removes a consumer if it is closed and has no unsettled deliveries.
+    /// Removes a consumer if it is closed and has no unsettled deliveries or reserved messages.
     pub(crate) fn remove_if_finished(&mut self, key: ConsumerKey) -> Option<Consumer> {
-        let consumer = self.consumer(key).expected().filter(|it| it.is_closed() && !it.has_unacked())?;
+        let consumer = self.consumer(key).expected()?;
+        if !consumer.is_closed() || consumer.has_unacked() || consumer.first_reserved().is_some() {
+            return None;
+        }
         self.leave_session(key, consumer.session);
         self.with_new_bodies.remove(&key);
         self.consumers.remove(&key)

@@ -8,7 +8,7 @@ use corriere_core::{Destination, Message};
 use crate::internal::public_name;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey};
-use crate::machine::queue::{Entry, EntryState};
+use crate::machine::queue::EntryState;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -41,8 +41,7 @@ impl Machine {
             let event = Event::SubscriptionEnded { subscription: key.1, error };
             self.context.effects().notifications.push((connection, event));
             if !self.clients.close_browser(key) {
-                // The client can no longer report which of its prefetched messages reached the application.
-                self.update_each(key, 0..=u64::MAX, Entry::flag_redelivered);
+                self.flag_possibly_delivered(key);
                 self.abort_consumer(key, &Cause::failure("the consumer lost its read permission"));
             }
         }

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use corriere_core::TransactionId;
 use corriere_core::provider::{Ack, AckKind, Cause, ProviderError};
 
+use crate::machine::budget::SETTLE_COST;
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, RequestId, transaction_key};
 use crate::machine::queue::{Entry, Failure};
+use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::transactions::TransactedAck;
 use crate::store::{RemoveReason, StoreOperation};
@@ -26,32 +28,62 @@ impl Machine {
         request: RequestId,
         ack: &Ack,
     ) -> Result<bool, ProviderError> {
-        if let Some(id) = &ack.transaction {
-            let transaction = self.transactions.active(connection, id)?;
-            if matches!(ack.kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched) {
-                transaction.check_room()?;
-            }
-        }
-        let (key, range) = ((connection, ack.subscription), ack.first..=ack.last);
+        self.check_transaction(connection, ack)?;
+        let key = (connection, ack.subscription);
         if self.clients.is_browser(key) {
             // Third-party clients acknowledge browsed messages. This has no effect.
             return Ok(false);
         }
         let consumer = self.clients.try_consumer(key)?;
         consumer.mark_delivered_by(ack);
-        let mut is_transacted = false;
+        // Later steps must not touch the deliveries that are made in the meantime.
+        let last = consumer.last_number();
+        let is_redelivery = matches!(ack.kind, AckKind::Redelivered { .. });
+        if is_redelivery {
+            consumer.begin_redelivery();
+        }
+        if let Some(first) = self.apply_ack(key, request, ack) {
+            let ack = Box::new(Ack { first, last: ack.last.min(last), ..ack.clone() });
+            self.postpone_task(connection, Task::Acknowledge { key, request, ack });
+        }
+        if is_redelivery {
+            self.start_task(connection, Task::Recall { key, after: 0, last });
+        }
+        self.start_task(connection, Task::Review(key));
+        Ok(ack.transaction.is_some() && can_be_transacted(&ack.kind))
+    }
+
+    fn check_transaction(&mut self, connection: ConnectionKey, ack: &Ack) -> Result<(), ProviderError> {
+        let Some(id) = &ack.transaction else { return Ok(()) };
+        let transaction = self.transactions.active(connection, id)?;
+        if can_be_transacted(&ack.kind) { transaction.check_room() } else { Ok(()) }
+    }
+
+    /// Like [`Self::apply_ack`], in a later step than the command. The transaction may have ended or filled up.
+    pub(super) fn resume_ack(&mut self, key: ConsumerKey, request: RequestId, ack: &Ack) -> Option<u64> {
+        if can_be_transacted(&ack.kind)
+            && let Err(error) = self.check_transaction(key.0, ack)
+        {
+            self.fail_active_transaction(key.0, ack.transaction.as_ref(), &error);
+            self.settlements.open(key.0).error = Some(error);
+            return None;
+        }
+        self.apply_ack(key, request, ack)
+    }
+
+    /// Applies `ack` until the budget is spent. Returns the delivery at which to continue, if any.
+    fn apply_ack(&mut self, key: ConsumerKey, request: RequestId, ack: &Ack) -> Option<u64> {
+        let range = ack.first..=ack.last;
         match &ack.kind {
-            AckKind::Delivered => self.release_delivered(key, ack.last),
+            AckKind::Delivered => {
+                self.release_delivered(key, ack.last);
+                None
+            }
             AckKind::Standard | AckKind::Individual | AckKind::Unmatched => match &ack.transaction {
-                Some(transaction) => {
-                    is_transacted = true;
-                    self.acknowledge_in_transaction(key, range, transaction);
-                }
-                None => {
-                    self.settle_each(key, range, |machine, at| {
-                        machine.delete(at, RemoveReason::Acknowledged);
-                    });
-                }
+                Some(transaction) => self.acknowledge_in_transaction(key, range, transaction),
+                None => self.settle_each(key, range, |machine, at| {
+                    machine.delete(at, RemoveReason::Acknowledged);
+                }),
             },
             AckKind::Poison { cause } => self.settle_each(key, range, |machine, at| {
                 if let Some(entry) = machine.destinations.entry_mut(at) {
@@ -66,16 +98,15 @@ impl Machine {
                     machine.clear_attempt(key, at);
                     machine.unmark(key, at);
                     machine.handle_undeliverable(at, &cause, &machine.redelivery_policy(key, at));
-                });
+                })
             }
             AckKind::Redelivered { delay, cause } => {
-                let is_open = consumer.begin_redelivery();
+                let is_open = !self.clients.consumer(key).expected()?.is_closed();
                 self.settle_each(key, range, |machine, at| {
                     let policy = &machine.redelivery_policy(key, at);
                     let reserve_for = (is_open && !policy.non_blocking).then_some(key);
                     machine.requeue_failed(at, &Failure { cause, policy, delay: *delay }, reserve_for);
-                });
-                self.recall_prefetched(key);
+                })
             }
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
                 machine.clear_attempt(key, at);
@@ -91,10 +122,14 @@ impl Machine {
             }),
             AckKind::PossiblyDelivered => self.update_each(key, range, Entry::flag_redelivered),
         }
-        self.schedule_consumer(key);
-        self.attempts.mark_dirty(key);
-        self.remove_consumer_if_finished(key);
-        Ok(is_transacted)
+    }
+
+    /// Makes sure that future deliveries of the consumer's messages have `JMSRedelivered` set. Call this before closing
+    /// a consumer whose client can no longer report which of its prefetched messages reached the application.
+    pub(super) fn flag_possibly_delivered(&mut self, key: ConsumerKey) {
+        let kind = AckKind::PossiblyDelivered;
+        let ack = Box::new(Ack { subscription: key.1, first: 0, last: u64::MAX, kind, transaction: None });
+        self.start_task(key.0, Task::Acknowledge { key, request: RequestId::ONE_WAY, ack });
     }
 
     /// Returns one delivery to its queue without recalling the consumer's other deliveries. If `failure` is
@@ -133,10 +168,10 @@ impl Machine {
         key: ConsumerKey,
         range: RangeInclusive<u64>,
         id: &TransactionId,
-    ) {
+    ) -> Option<u64> {
         let (transaction_key, mut is_stored) = (transaction_key(key.0, id), false);
         let lock = |consumer: &mut Consumer, number| consumer.set_transaction(number, Some(id.clone()));
-        self.for_each_unacked(key, range, lock, |machine, number, at| {
+        let next = self.for_each_unacked(key, range, lock, |machine, number, at| {
             let Some(transaction) = machine.transactions.get_mut(&transaction_key).expected() else { return };
             transaction.add_ack(TransactedAck { at, delivery: Some((key, number)) });
             if let Some(entry) =
@@ -153,52 +188,60 @@ impl Machine {
         if is_stored {
             self.writes.on_complete(OnStored::TransactedAck { transaction: transaction_key });
         }
+        next
     }
 
     /// Removes each delivery in `range` from the consumer's unacknowledged deliveries, and calls `handle`
-    /// with the key of the message's queue entry.
+    /// with the key of the message's queue entry. Stops like [`Self::for_each_unacked`].
     pub(super) fn settle_each(
         &mut self,
         key: ConsumerKey,
         range: RangeInclusive<u64>,
         mut handle: impl FnMut(&mut Self, EntryKey),
-    ) {
-        self.for_each_unacked(key, range, Consumer::settle, |machine, _, at| handle(machine, at));
+    ) -> Option<u64> {
+        self.for_each_unacked(key, range, Consumer::settle, |machine, _, at| handle(machine, at))
     }
 
     /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in `range`.
     /// If `update` returns `true`, the message's delivery state is persisted.
-    pub(super) fn update_each(
+    fn update_each(
         &mut self,
         key: ConsumerKey,
         range: RangeInclusive<u64>,
         update: fn(&mut Entry) -> bool,
-    ) {
+    ) -> Option<u64> {
         let handle = |machine: &mut Self, _, at| {
             if machine.destinations.entry_mut(at).is_some_and(update) {
                 machine.store_delivery_state(at);
             }
         };
-        self.for_each_unacked(key, range, |_, _| (), handle);
+        self.for_each_unacked(key, range, |_, _| (), handle)
     }
 
     /// Calls `update_consumer` and then `handle` for each of the consumer's unacknowledged deliveries whose
-    /// sequence number is in `range`.
+    /// sequence number is in `range`. If the budget is spent, stops after at least one delivery, and returns the
+    /// number of the next.
     fn for_each_unacked<T>(
         &mut self,
         key: ConsumerKey,
         range: RangeInclusive<u64>,
         update_consumer: impl Fn(&mut Consumer, u64) -> T,
         mut handle: impl FnMut(&mut Self, u64, EntryKey),
-    ) {
-        let (mut first, last) = range.into_inner();
+    ) -> Option<u64> {
+        let (start, last) = range.into_inner();
+        let mut first = start;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some((number, at)) = consumer.next_unacked(first, last)
         {
+            if first != start && self.context.budget().is_spent_for_settlement() {
+                return Some(number);
+            }
+            self.context.budget().charge_settlement(SETTLE_COST);
             first = number + 1;
             update_consumer(consumer, number);
             handle(self, number, at);
         }
+        None
     }
 
     /// Records that the consumer's deliveries up to and including delivery `number` reached the application.
@@ -236,4 +279,8 @@ impl Machine {
             }
         }
     }
+}
+
+fn can_be_transacted(kind: &AckKind) -> bool {
+    matches!(kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched)
 }

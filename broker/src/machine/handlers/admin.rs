@@ -8,14 +8,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, Event, ProviderError};
+use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
-use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
@@ -83,18 +82,8 @@ impl Machine {
     }
 
     fn close_by_operator(&mut self, request: RequestId, connection: ConnectionKey) {
-        if self.clients.connection_id(connection).is_ok() {
-            // The client can no longer report which of its prefetched messages reached the application.
-            let consumers: Vec<_> = self.clients.open_consumers(connection).map(Consumer::key).collect();
-            for consumer in consumers {
-                self.update_each(consumer, 0..=u64::MAX, Entry::flag_redelivered);
-            }
-            self.close_connection(
-                connection,
-                &Cause::failure("an operator closed the consumer's connection"),
-            );
-            let event = Event::ConnectionLost { error: ProviderError::ConnectionLost };
-            self.context.effects().notifications.push((connection, event));
+        if self.evict_connection(connection, &Cause::failure("an operator closed the consumer's connection"))
+        {
             self.transfers.count(request, |counts| counts.done += 1);
         }
     }

@@ -49,7 +49,7 @@ impl Machine {
             && let Some(queue) = browser.queue()
         {
             if self.context.budget().is_spent() {
-                return self.timers.postpone(Timer::ResumeBrowse(key));
+                return self.timers.postpone(Timer::ResumeConsumer(key));
             }
             let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget(), now)
             else {
@@ -62,7 +62,7 @@ impl Machine {
                         self.pager.load_for_browser(id, at, key);
                     }
                 }
-                BrowseStep::Skip if skips == 0 => return self.timers.postpone(Timer::ResumeBrowse(key)),
+                BrowseStep::Skip if skips == 0 => return self.timers.postpone(Timer::ResumeConsumer(key)),
                 BrowseStep::Skip => skips -= 1,
                 BrowseStep::Scan(at) => return self.scan_page(at, Some(ScanWaiter::Browser(key))),
                 BrowseStep::End => self.context.effects().browse_ends.push(key),

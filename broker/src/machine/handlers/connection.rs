@@ -1,15 +1,18 @@
 //! Handles requests to open a producer and requests to close a consumer, session or connection.
 
-use corriere_core::provider::{Cause, ProviderError};
+use corriere_core::provider::{Cause, Event, ProviderError};
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, SessionId};
 
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
+use crate::machine::budget::SETTLE_COST;
+use crate::machine::clients::Consumer;
 use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey};
 use crate::machine::queue::{Failure, QueueKind};
+use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -45,7 +48,7 @@ impl Machine {
         consumer.ok_or_else(|| not_found("subscription", key.1))?.mark_delivered_through(last_delivered);
         self.attempts.mark_dirty(key);
         self.stop_consumer(key);
-        self.remove_consumer_if_finished(key);
+        self.start_task(key.0, Task::Remove(key));
         Ok(())
     }
 
@@ -53,18 +56,8 @@ impl Machine {
     fn stop_consumer(&mut self, key: ConsumerKey) {
         self.advisories.close(EndpointKey::Consumer(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        let (ends_delays, now) = (consumer.ends_delays_on_close, self.context.now());
-        for at in consumer.close() {
-            if ends_delays
-                && let Some(entry) = self.destinations.entry_mut(at)
-                && entry.end_first_delay(at, &mut self.timers, now)
-            {
-                self.store_delivery_state(at);
-            }
-            if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
-                backlog.make_available(at.position, now);
-            }
-        }
+        consumer.close();
+        self.start_task(key.0, Task::Unreserve(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         self.destinations.unbind_consumer(key, consumer.destination());
         let mut discarded = None;
@@ -84,18 +77,51 @@ impl Machine {
             self.reap(queue_key, backlog);
         }
         self.schedule_consumer(key);
-        self.recall_prefetched(key);
+        self.start_task(key.0, Task::Recall { key, after: 0, last: u64::MAX });
+    }
+
+    /// Releases the messages that are reserved for a closed consumer. Returns `false` if the budget is spent first.
+    pub(super) fn release_reserved(&mut self, key: ConsumerKey) -> bool {
+        let now = self.context.now();
+        while let Some(consumer) = self.clients.consumer_mut(key).expected()
+            && let Some(at) = consumer.first_reserved()
+        {
+            if self.context.budget().is_spent_for_settlement() {
+                return false;
+            }
+            self.context.budget().charge_settlement(SETTLE_COST);
+            consumer.unreserve(at);
+            // A closed subscription has discarded its waiting messages.
+            if self.destinations.entry(at).is_none() {
+                continue;
+            }
+            if consumer.ends_delays_on_close
+                && let Some(entry) = self.destinations.entry_mut(at)
+                && entry.end_first_delay(at, &mut self.timers, now)
+            {
+                self.store_delivery_state(at);
+            }
+            if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
+                backlog.make_available(at.position, now);
+            }
+        }
+        true
     }
 
     /// Closes a consumer and treats its unacknowledged deliveries as failed. The messages are requeued,
     /// unless a pending transaction has acknowledged them.
     pub(super) fn abort_consumer(&mut self, key: ConsumerKey, cause: &Cause) {
         self.stop_consumer(key);
-        self.settle_each(key, 0..=u64::MAX, |machine, at| {
+        self.start_task(key.0, Task::Fail { key, first: 0, cause: cause.clone() });
+        self.start_task(key.0, Task::Remove(key));
+    }
+
+    /// Treats the deliveries from `first` on as failed. If the budget is spent first, returns where to continue.
+    pub(super) fn fail_deliveries(&mut self, key: ConsumerKey, first: u64, cause: &Cause) -> Option<u64> {
+        self.settle_each(key, first..=u64::MAX, |machine, at| {
             let policy = machine.redelivery_policy(key, at);
             machine.requeue_failed(at, &Failure::without_delay(cause, &policy), None);
-        });
-        self.remove_consumer_if_finished(key);
+        })
     }
 
     /// Removes a consumer if it is closed and has no unsettled deliveries.
@@ -134,6 +160,21 @@ impl Machine {
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(connection, &destination);
         }
+    }
+
+    /// Closes a connection as if it had been lost, and notifies its client. Returns `false` if it is not open.
+    pub(super) fn evict_connection(&mut self, connection: ConnectionKey, cause: &Cause) -> bool {
+        if self.clients.connection_id(connection).is_err() {
+            return false;
+        }
+        let consumers: Vec<_> = self.clients.open_consumers(connection).map(Consumer::key).collect();
+        for consumer in consumers {
+            self.flag_possibly_delivered(consumer);
+        }
+        self.close_connection(connection, cause);
+        let event = Event::ConnectionLost { error: ProviderError::ConnectionLost };
+        self.context.effects().notifications.push((connection, event));
+        true
     }
 
     /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its active

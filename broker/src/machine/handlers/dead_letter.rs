@@ -102,6 +102,7 @@ impl Machine {
             self.delete(at, reason);
             None
         };
+        self.context.budget().charge_settlement(COPY_COST + message.header_size() as u64);
         let message = Arc::new(message);
         if failure.is_some() {
             self.context.effects().dead_letters.push(Arc::clone(&message));

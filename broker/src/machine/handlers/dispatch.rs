@@ -87,7 +87,7 @@ impl Machine {
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
     /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
-    /// ran out first.
+    /// ran out first, or if the queue is paused.
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
         queue.dispatcher_mut().clear_scheduled();
@@ -102,8 +102,10 @@ impl Machine {
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
             return true;
         }
+        // The end of the pause schedules the queue again.
+        let is_paused = self.settlements.is_paused(queue_key);
         let mut is_complete = true;
-        while let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
+        while !is_paused && let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
             if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
                 is_complete = false;
                 break;
@@ -157,12 +159,13 @@ impl Machine {
         }
         self.read_ahead(queue_key);
         self.report_slow_consumers(queue_key);
-        is_complete
+        is_complete && !is_paused
     }
 
     /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed, paged-out
     /// or expired message. The timer of an expired message removes it and schedules the consumer again.
     fn dispatch_reserved(&mut self, key: ConsumerKey) {
+        let mut has_dispatched = false;
         while let Some(consumer) = self.clients.consumer_mut(key)
             && consumer.can_receive()
             && let Some(EntryKey { queue, position }) = consumer.first_reserved()
@@ -171,6 +174,13 @@ impl Machine {
             && entry.is_due(self.context.now())
             && !entry.awaits_expiry(self.context.now())
         {
+            if (has_dispatched && self.context.budget().is_spent()) || self.settlements.is_paused(queue.key())
+            {
+                self.timers.postpone(Timer::ResumeConsumer(key));
+                break;
+            }
+            self.context.budget().charge(MESSAGE_COST);
+            has_dispatched = true;
             if entry.is_paged_out() {
                 // Each consumer loads one reserved message at a time, so the read-ahead limits do not apply.
                 if let Some(id) = queue.backlog_mut().begin_load(position) {

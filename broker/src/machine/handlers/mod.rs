@@ -34,6 +34,7 @@ mod requeue;
 mod routing;
 mod schedule;
 mod send;
+mod settlement;
 mod spill;
 mod status;
 mod step;

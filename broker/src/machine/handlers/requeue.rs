@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
-use crate::machine::budget::TIMER_COST;
+use crate::machine::budget::{SETTLE_COST, TIMER_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -63,16 +63,25 @@ impl Machine {
 
     /// Requeues the messages that a consumer prefetched but never passed to the application. A message that
     /// was being redelivered to this consumer stays reserved for the consumer.
-    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
-        let mut last = 0;
+    ///
+    /// Covers the deliveries after `after`, up to and including `last`. If the budget is spent first, returns the
+    /// delivery after which to continue.
+    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey, after: u64, last: u64) -> Option<u64> {
+        let mut previous = after;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched(last)
+            && let Some((number, at)) = consumer.next_prefetched(previous)
+            && number <= last
         {
-            last = number;
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(previous);
+            }
+            self.context.budget().charge_settlement(SETTLE_COST);
+            previous = number;
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);
         }
+        None
     }
 
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.

@@ -80,7 +80,7 @@ impl Machine {
                 Some(held) => held.hold(input),
                 None => Some(input),
             };
-            let Some(input) = input else { continue };
+            let Some(input) = input.and_then(|it| self.hold_for_settlement(it)) else { continue };
             let is_completion = matches!(input, Input::Stored { .. });
             if is_completion {
                 // Consecutive completions, as from a group commit, share one dispatch pass.
@@ -136,7 +136,7 @@ impl Machine {
     /// Continues the first `count` pieces of postponed work, until the budget is spent.
     fn resume_postponed(&mut self, count: usize) {
         for _ in 0..count {
-            if self.context.budget().is_spent() {
+            if self.context.budget().is_spent() || self.context.budget().is_spent_for_settlement() {
                 return;
             }
             let Some(timer) = self.timers.pop_postponed().expected() else { return };
@@ -159,7 +159,8 @@ impl Machine {
             Timer::RetryDeadLetters => self.retry_dead_letters(),
             Timer::ResumeDeadLetters => self.resume_dead_letters(),
             Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
-            Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
+            Timer::ResumeConsumer(key) => self.context.schedule_consumer(key),
+            Timer::ResumeSettlement(owner) => self.resume_settlement(owner),
             Timer::ResumePublish(topic) => self.resume_publications(topic),
             Timer::ResumeBinding => self.transactions.resume_binding(),
             Timer::RetrySpill => self.resume_spilling(),
@@ -171,7 +172,7 @@ impl Machine {
         }
     }
 
-    fn handle_input(&mut self, input: Input) {
+    pub(super) fn handle_input(&mut self, input: Input) {
         // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review without end.
         if !matches!(input, Input::Tick | Input::Command { command: Command::Send(_), .. }) {
             self.admission.recheck();
@@ -185,6 +186,11 @@ impl Machine {
             Input::Command { connection, request_id: request, command } => {
                 let mark = self.writes.mark();
                 match self.handle_command(connection, request, command) {
+                    Ok(Reply::Now(Confirmation::Done) | Reply::WhenStored)
+                        if self.settlements.has_tasks(connection) =>
+                    {
+                        self.confirm_when_settled(connection, request, mark);
+                    }
                     Ok(Reply::Now(confirmation)) => self.confirm(request, Ok(confirmation)),
                     Ok(Reply::WhenStored) => self.confirm_when_stored(request, mark),
                     Ok(Reply::Deferred) => {}

@@ -1,0 +1,203 @@
+//! Runs the tasks of large operations over several steps, and holds the inputs that must not overtake them. See
+//! `machine/settlements.rs`.
+
+use corriere_core::provider::{Cause, Confirmation, ProviderError};
+
+use crate::machine::budget::{INPUT_COST, SETTLE_COST};
+use crate::machine::errors::Expected;
+use crate::machine::ids::{ConnectionKey, RequestId};
+use crate::machine::io::Input;
+use crate::machine::settlements::{ClientNames, Task};
+use crate::machine::state::Machine;
+use crate::machine::store_writes::WriteMark;
+use crate::machine::timers::Timer;
+
+/// The number of waiting inputs beyond which each further one continues the work itself. That slows its sender to the
+/// pace of the work.
+const THROTTLE_INPUTS: usize = 1_024;
+/// The most commands that can wait. Throttling keeps a client below this, unless it requests large operations
+/// faster than they finish.
+const MAX_HELD_COMMANDS: usize = 16_384;
+
+impl Machine {
+    /// Runs as much of `task` as the budget allows, unless earlier tasks of `owner` are unfinished.
+    pub(super) fn start_task(&mut self, owner: ConnectionKey, task: Task) {
+        let rest = if self.settlements.has_tasks(owner) { Some(task) } else { self.run_task(task) };
+        if let Some(rest) = rest {
+            self.postpone_task(owner, rest);
+        }
+    }
+
+    /// Leaves `task` for later steps.
+    pub(super) fn postpone_task(&mut self, owner: ConnectionKey, task: Task) {
+        self.pause_queues(owner, &task);
+        let settlement = self.settlements.open(owner);
+        settlement.tasks.push_back(task);
+        if let Ok(identity) = self.clients.connection_id(owner) {
+            let names = ClientNames::new(identity, self.clients.client_id(owner), self.clients.peer(owner));
+            settlement.names = Some(names);
+        }
+        self.timers.postpone(Timer::ResumeSettlement(owner));
+    }
+
+    /// Pauses the queues to which `task` will return messages.
+    fn pause_queues(&mut self, owner: ConnectionKey, task: &Task) {
+        if let Task::Recall { key, .. } | Task::Unreserve(key) | Task::Fail { key, .. } = task
+            && let Some(consumer) = self.clients.consumer(*key).expected()
+        {
+            for queue in consumer.queues() {
+                self.settlements.pause(owner, queue);
+            }
+        }
+    }
+
+    /// Returns what is left of `task` when the budget is spent.
+    fn run_task(&mut self, task: Task) -> Option<Task> {
+        match task {
+            Task::Acknowledge { key, request, mut ack } => {
+                ack.first = self.resume_ack(key, request, &ack)?;
+                Some(Task::Acknowledge { key, request, ack })
+            }
+            Task::Recall { key, after, last } => {
+                let after = self.recall_prefetched(key, after, last)?;
+                Some(Task::Recall { key, after, last })
+            }
+            Task::Unreserve(key) => (!self.release_reserved(key)).then_some(Task::Unreserve(key)),
+            Task::Fail { key, first, cause } => {
+                let first = self.fail_deliveries(key, first, &cause)?;
+                Some(Task::Fail { key, first, cause })
+            }
+            Task::Review(key) => {
+                self.schedule_consumer(key);
+                self.attempts.mark_dirty(key);
+                self.remove_consumer_if_finished(key);
+                None
+            }
+            Task::Remove(key) => {
+                self.remove_consumer_if_finished(key);
+                None
+            }
+            Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
+        }
+    }
+
+    /// Answers `request` when the tasks of `owner` are done, and when their writes and those after `since` are stored.
+    pub(super) fn confirm_when_settled(
+        &mut self,
+        owner: ConnectionKey,
+        request: RequestId,
+        since: WriteMark,
+    ) {
+        if request != RequestId::ONE_WAY {
+            self.writes.hold(request, 1);
+            self.writes.defer_confirmation(request, since);
+            self.settlements.open(owner).request = Some(request);
+        }
+    }
+
+    /// Keeps `input` if it must wait for a settlement. Otherwise returns it.
+    pub(super) fn hold_for_settlement(&mut self, input: Input) -> Option<Input> {
+        if self.settlements.is_empty() {
+            return Some(input);
+        }
+        let owner = match &input {
+            Input::Connect { connection, identity, client_id, peer } => {
+                let names = ClientNames::new(identity, client_id.as_ref(), peer.as_deref());
+                if let Some(earlier) = self.settlements.predecessor(&names) {
+                    self.postpone_task(*connection, Task::Follow(earlier));
+                    self.settlements.open(*connection).names = Some(names);
+                }
+                *connection
+            }
+            Input::Command { connection, .. } | Input::Disconnected { connection } => *connection,
+            _ => return Some(input),
+        };
+        let Some(settlement) = self.settlements.get_mut(owner) else { return Some(input) };
+        let waiting = settlement.inputs.len();
+        if let Input::Command { request_id, .. } = &input
+            && (settlement.is_overrun || waiting >= MAX_HELD_COMMANDS)
+        {
+            settlement.is_overrun = true;
+            let reason = format!(
+                "{MAX_HELD_COMMANDS} commands were waiting for the connection's earlier commands, so it is being \
+                 closed; wait for responses before sending more"
+            );
+            self.confirm(*request_id, Err(ProviderError::QuotaExceeded { reason }));
+            return None;
+        }
+        settlement.inputs.push_back(input);
+        if waiting >= THROTTLE_INPUTS {
+            self.resume_settlement(owner);
+        }
+        None
+    }
+
+    /// Continues the tasks of `owner`, and then its waiting inputs, until the budget is spent.
+    pub(super) fn resume_settlement(&mut self, owner: ConnectionKey) {
+        loop {
+            let Some(settlement) = self.settlements.get_mut(owner) else { return };
+            if let Some(task) = settlement.tasks.pop_front() {
+                if !self.resume_task(owner, task) {
+                    break;
+                }
+                self.context.budget().charge_settlement(SETTLE_COST);
+            } else if let Some(input) = settlement.inputs.pop_front() {
+                // The input must find the dispatch that the tasks have made possible, as it would after one step.
+                self.run_until_idle();
+                self.handle_input(input);
+                self.run_until_idle();
+                self.confirm_dispatched();
+                self.writes.submit(&mut self.context.effects().store);
+                self.context.budget().charge_settlement(INPUT_COST);
+            } else {
+                let is_overrun = settlement.is_overrun;
+                self.settlements.remove(owner);
+                if is_overrun {
+                    self.evict_connection(
+                        owner,
+                        &Cause::failure("the connection had too many waiting commands"),
+                    );
+                }
+                return;
+            }
+            if self.context.budget().is_spent() || self.context.budget().is_spent_for_settlement() {
+                break;
+            }
+        }
+        self.timers.postpone(Timer::ResumeSettlement(owner));
+    }
+
+    /// Continues the first task of `owner`, which the caller has taken out. Returns whether the task is done.
+    fn resume_task(&mut self, owner: ConnectionKey, task: Task) -> bool {
+        self.admission.recheck();
+        let mark = self.writes.mark();
+        // A transaction that has completed in the meantime may have settled the last deliveries of a closed consumer.
+        let is_obsolete = task.consumer().is_some_and(|key| self.clients.consumer(key).is_none());
+        let rest = if is_obsolete { None } else { self.run_task(task) };
+        if let Some(request) = self.settlements.open(owner).request {
+            self.writes.defer_confirmation(request, mark);
+        }
+        self.writes.submit(&mut self.context.effects().store);
+        if let Some(rest) = rest {
+            self.settlements.open(owner).tasks.push_front(rest);
+            return false;
+        }
+        if !self.settlements.has_tasks(owner) {
+            self.finish_tasks(owner);
+        }
+        true
+    }
+
+    fn finish_tasks(&mut self, owner: ConnectionKey) {
+        for queue in self.settlements.end_pauses(owner) {
+            self.schedule_queue(queue);
+        }
+        let settlement = self.settlements.open(owner);
+        let error = settlement.error.take();
+        if let Some(request) = settlement.request.take()
+            && let Some(result) = self.writes.count_down(request, error)
+        {
+            self.confirm(request, result.map(|()| Confirmation::Done));
+        }
+    }
+}

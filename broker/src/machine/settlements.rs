@@ -1,0 +1,152 @@
+//! The operations that settle more messages than one step's budget allows.
+//!
+//! Such an operation does what fits in its step, and leaves the rest as [`Task`]s in the [`Settlement`] of its
+//! connection. Ticks continue the tasks in order. The connection's later inputs wait behind them, so each command still
+//! sees the whole effect of the earlier ones. A connection has a settlement only while something is waiting.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use corriere_core::ConnectionId;
+use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
+
+use super::errors::Expected;
+use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
+use super::io::Input;
+
+/// The unfinished part of an operation.
+#[derive(Debug)]
+pub(crate) enum Task {
+    /// Applies an acknowledgement to the rest of its range.
+    Acknowledge { key: ConsumerKey, request: RequestId, ack: Box<Ack> },
+    /// Requeues the prefetched deliveries after delivery `after`, up to and including delivery `last`.
+    Recall { key: ConsumerKey, after: u64, last: u64 },
+    /// Releases the messages that were reserved for redelivery to a closed consumer.
+    Unreserve(ConsumerKey),
+    /// Treats a closed consumer's deliveries as failed, starting at delivery `first`.
+    Fail { key: ConsumerKey, first: u64, cause: Cause },
+    /// Acts on the credit that an acknowledgement has freed, and then does the same as `Remove`.
+    Review(ConsumerKey),
+    /// Removes a consumer if it is closed and has settled everything.
+    Remove(ConsumerKey),
+    /// Waits for the settlement of an earlier connection of the same client.
+    Follow(ConnectionKey),
+}
+
+impl Task {
+    /// Returns the consumer without which the task has nothing to do.
+    pub(crate) fn consumer(&self) -> Option<ConsumerKey> {
+        match self {
+            Self::Acknowledge { key, .. }
+            | Self::Recall { key, .. }
+            | Self::Unreserve(key)
+            | Self::Fail { key, .. }
+            | Self::Review(key)
+            | Self::Remove(key) => Some(*key),
+            Self::Follow(_) => None,
+        }
+    }
+}
+
+/// The names by which a client that reconnects claims the resources of its earlier connection.
+#[derive(Debug)]
+pub(crate) struct ClientNames {
+    identity: ConnectionId,
+    user: Option<Arc<str>>,
+    client_id: Option<Arc<str>>,
+}
+
+impl ClientNames {
+    pub(crate) fn new(
+        identity: &ConnectionId,
+        client_id: Option<&Arc<str>>,
+        peer: Option<&RemotePeer>,
+    ) -> Self {
+        let user = peer.and_then(|peer| peer.verified_user.clone());
+        Self { identity: identity.clone(), user, client_id: client_id.cloned() }
+    }
+
+    fn overlap(&self, other: &Self) -> bool {
+        (self.identity == other.identity && self.user == other.user)
+            || (self.client_id.is_some() && self.client_id == other.client_id)
+    }
+}
+
+/// One connection's unfinished work, and the inputs that wait for it.
+#[derive(Debug, Default)]
+pub(crate) struct Settlement {
+    pub(crate) tasks: VecDeque<Task>,
+    pub(crate) inputs: VecDeque<Input>,
+    /// The command that is answered when the tasks are done and their writes are stored.
+    pub(crate) request: Option<RequestId>,
+    /// The error with which that command fails, if any.
+    pub(crate) error: Option<ProviderError>,
+    /// Whether too many commands have been waiting. Further ones are rejected, and the connection will be closed.
+    pub(crate) is_overrun: bool,
+    pub(crate) names: Option<ClientNames>,
+    paused: BTreeSet<QueueKey>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Settlements {
+    by_owner: BTreeMap<ConnectionKey, Settlement>,
+    /// The number of settlements that have paused each queue.
+    pauses: BTreeMap<QueueKey, usize>,
+}
+
+impl Settlements {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_owner.is_empty()
+    }
+
+    pub(crate) fn contains(&self, owner: ConnectionKey) -> bool {
+        self.by_owner.contains_key(&owner)
+    }
+
+    pub(crate) fn has_tasks(&self, owner: ConnectionKey) -> bool {
+        self.by_owner.get(&owner).is_some_and(|it| !it.tasks.is_empty())
+    }
+
+    pub(crate) fn get_mut(&mut self, owner: ConnectionKey) -> Option<&mut Settlement> {
+        self.by_owner.get_mut(&owner)
+    }
+
+    /// Returns the settlement of `owner`, and creates it if necessary.
+    pub(crate) fn open(&mut self, owner: ConnectionKey) -> &mut Settlement {
+        self.by_owner.entry(owner).or_default()
+    }
+
+    pub(crate) fn remove(&mut self, owner: ConnectionKey) {
+        self.by_owner.remove(&owner);
+    }
+
+    /// Returns the latest connection that has a settlement and shares a name with `names`.
+    pub(crate) fn predecessor(&self, names: &ClientNames) -> Option<ConnectionKey> {
+        let mut settlements = self.by_owner.iter();
+        let found = settlements.rfind(|(_, it)| it.names.as_ref().is_some_and(|it| it.overlap(names)));
+        found.map(|(owner, _)| *owner)
+    }
+
+    /// Stops dispatch from `queue` while the tasks of `owner` return messages to it, so that later messages do not
+    /// overtake them.
+    pub(crate) fn pause(&mut self, owner: ConnectionKey, queue: QueueKey) {
+        if self.open(owner).paused.insert(queue) {
+            *self.pauses.entry(queue).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn is_paused(&self, queue: QueueKey) -> bool {
+        self.pauses.contains_key(&queue)
+    }
+
+    /// Ends the pauses of `owner`, and returns their queues.
+    pub(crate) fn end_pauses(&mut self, owner: ConnectionKey) -> BTreeSet<QueueKey> {
+        let queues = std::mem::take(&mut self.open(owner).paused);
+        for queue in &queues {
+            if let Some(count @ 2..) = self.pauses.remove(queue).expected() {
+                self.pauses.insert(*queue, count - 1);
+            }
+        }
+        queues
+    }
+}

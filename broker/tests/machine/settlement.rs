@@ -1,0 +1,109 @@
+//! Tests that operations which settle many messages take several steps, and have the same effect as in one step.
+
+use std::time::Duration;
+
+use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker::store::StoreOperation;
+use corriere_core::provider::{AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit};
+use corriere_core::{ConnectionId, SessionId};
+
+use super::harness::*;
+
+const COUNT: u64 = 10_000;
+const MAX_PER_STEP: u64 = 4_100;
+
+fn unlimited_consumer(harness: &mut Harness, connection: ConnectionKey) -> Consumer {
+    let consumer = harness.consumer(connection, &queue("q"), Credit::Explicit);
+    harness.grant(consumer, u32::MAX);
+    harness.finish_postponed();
+    consumer
+}
+
+/// Returns a consumer whose application has received [`COUNT`] persistent messages, and another connection.
+fn start() -> (Harness, Consumer, ConnectionKey) {
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect_as(Some("client")), harness.connect());
+    (1..=COUNT).for_each(|n| _ = harness.send(other, message(&queue("q"), n)));
+    let consumer = unlimited_consumer(&mut harness, connection);
+    assert_eq!(harness.received(consumer).len() as u64, COUNT);
+    harness.mark_delivered(consumer, COUNT);
+    harness.operations.clear();
+    (harness, consumer, other)
+}
+
+/// Ticks until no work is postponed. Checks that `progress` reaches [`COUNT`], and never by much in one step.
+#[track_caller]
+fn finish_in_slices(harness: &mut Harness, progress: fn(&Harness) -> u64) {
+    let mut done = 0;
+    for _ in 0..100 {
+        let previous = std::mem::replace(&mut done, progress(harness));
+        assert!(done - previous <= MAX_PER_STEP, "{} messages in one step", done - previous);
+        if harness.wake_at != Some(harness.now) {
+            break;
+        }
+        harness.step(Input::Tick);
+    }
+    assert_eq!(done, COUNT);
+}
+
+fn acknowledged(harness: &Harness) -> u64 {
+    harness.stats(&queue("q")).acknowledged
+}
+
+fn failed_deliveries(harness: &Harness) -> u64 {
+    harness.operations.iter().filter(|it| matches!(it, StoreOperation::DeliveryState { .. })).count() as u64
+}
+
+#[test]
+fn large_acknowledgement_holds_only_its_own_connection_and_spares_later_deliveries() {
+    let (mut harness, consumer, other) = start();
+    harness.store_paused = true;
+    let ack =
+        harness.submit(consumer.connection, acknowledge(consumer, 1, u64::MAX, AckKind::Standard, None));
+    let later = harness.submit(consumer.connection, Command::WatchEvents);
+    harness.call_ok(other, send(non_persistent(&queue("q"), COUNT + 1), None));
+    assert_eq!(sequences(&harness.received(consumer)), [COUNT + 1]);
+    assert_eq!(harness.outcome(later), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(later), Some(&Ok(Confirmation::Done)));
+    while !harness.pending_batches.is_empty() {
+        assert_eq!(harness.outcome(ack), None, "confirmed before the last slice was stored");
+        harness.complete_batch(Ok(()));
+    }
+    assert_eq!(harness.outcome(ack), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.pending(&queue("q")), [COUNT + 1]);
+}
+
+#[test]
+fn large_redelivery_keeps_the_order() {
+    let (mut harness, consumer, other) = start();
+    let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: Cause::failure("E1") };
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, kind, None));
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn lost_connection_returns_its_messages_in_slices_ahead_of_newer_ones() {
+    let (mut harness, consumer, other) = start();
+    let successor = unlimited_consumer(&mut harness, other);
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn client_that_reconnects_waits_for_its_earlier_connection() {
+    let (mut harness, consumer, _) = start();
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
+    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
+    let open = Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client };
+    let open = harness.submit(connection, open);
+    assert_eq!(harness.outcome(open), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
+}
