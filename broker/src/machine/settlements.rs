@@ -6,31 +6,60 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::vec::IntoIter;
 
 use corriere_core::ConnectionId;
 use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
 
 use super::errors::Expected;
-use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
+use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
+use super::transactions::TransactedAck;
+use super::uncommitted::UncommittedSend;
 
 /// The unfinished part of an operation.
 #[derive(Debug)]
 pub(crate) enum Task {
     /// Applies an acknowledgement to the rest of its range.
-    Acknowledge { key: ConsumerKey, request: RequestId, ack: Box<Ack> },
+    Acknowledge {
+        key: ConsumerKey,
+        request: RequestId,
+        ack: Box<Ack>,
+    },
     /// Requeues the prefetched deliveries after delivery `after`, up to and including delivery `last`.
-    Recall { key: ConsumerKey, after: u64, last: u64 },
+    Recall {
+        key: ConsumerKey,
+        after: u64,
+        last: u64,
+    },
     /// Releases the messages that were reserved for redelivery to a closed consumer.
     Unreserve(ConsumerKey),
     /// Treats a closed consumer's deliveries as failed, starting at delivery `first`.
-    Fail { key: ConsumerKey, first: u64, cause: Cause },
+    Fail {
+        key: ConsumerKey,
+        first: u64,
+        cause: Cause,
+    },
     /// Acts on the credit that an acknowledgement has freed, and then does the same as `Remove`.
     Review(ConsumerKey),
     /// Removes a consumer if it is closed and has settled everything.
     Remove(ConsumerKey),
     /// Waits for the settlement of an earlier connection of the same client.
     Follow(ConnectionKey),
+    RollBack(Box<Rollback>),
+}
+
+/// The messages of a rolled-back transaction that have not been released or returned yet.
+#[derive(Debug)]
+pub(crate) struct Rollback {
+    pub(crate) key: TransactionKey,
+    pub(crate) participants: Vec<ConnectionKey>,
+    pub(crate) sends: IntoIter<UncommittedSend>,
+    pub(crate) acks: IntoIter<TransactedAck>,
+    pub(crate) was_in_doubt: bool,
+    pub(crate) cause: Cause,
+    /// The commit or prepare request that caused the rollback, and its error.
+    pub(crate) rejected: Option<(RequestId, ProviderError)>,
 }
 
 impl Task {
@@ -43,7 +72,7 @@ impl Task {
             | Self::Fail { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
-            Self::Follow(_) => None,
+            Self::Follow(_) | Self::RollBack(_) => None,
         }
     }
 }

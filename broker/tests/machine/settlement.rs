@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_broker::store::StoreOperation;
 use corriere_core::provider::{AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit};
-use corriere_core::{ConnectionId, SessionId};
+use corriere_core::{ConnectionId, SessionId, TransactionId};
 
 use super::harness::*;
 
@@ -106,4 +106,27 @@ fn client_that_reconnects_waits_for_its_earlier_connection() {
     assert_eq!(harness.outcome(open), None);
     finish_in_slices(&mut harness, acknowledged);
     assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
+}
+
+/// Begins transaction 1, and acknowledges all deliveries in it.
+fn acknowledge_in_transaction(harness: &mut Harness, consumer: Consumer) {
+    harness.begin(consumer.connection, 1);
+    let ack = acknowledge(consumer, 1, COUNT, AckKind::Standard, Some(TransactionId::Local(1)));
+    harness.submit(consumer.connection, ack);
+    finish_in_slices(harness, |harness| harness.operations.len() as u64);
+}
+
+#[test]
+fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
+    let (mut harness, consumer, other) = start();
+    acknowledge_in_transaction(&mut harness, consumer);
+    harness.close(consumer, COUNT);
+    let successor = unlimited_consumer(&mut harness, other);
+    let rollback = Command::Rollback { transaction: TransactionId::Local(1), cause: None };
+    let rollback = harness.submit(consumer.connection, rollback);
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    assert_eq!(harness.outcome(rollback), None);
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
 }

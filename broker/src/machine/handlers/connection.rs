@@ -155,7 +155,7 @@ impl Machine {
     pub(super) fn release_departed_client(&mut self, connection: ConnectionKey) {
         let cause = Cause::failure("the connection was lost before the transaction was committed");
         for transaction in self.transactions.disconnect(connection) {
-            self.abort_transaction(&transaction, Some(&cause));
+            self.abort_transaction(connection, &transaction, Some(&cause));
         }
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(connection, &destination);

@@ -48,6 +48,10 @@ impl Machine {
             for queue in consumer.queues() {
                 self.settlements.pause(owner, queue);
             }
+        } else if let Task::RollBack(rollback) = task
+            && let Some(next) = rollback.acks.as_slice().first()
+        {
+            self.settlements.pause(owner, next.at.queue);
         }
     }
 
@@ -78,6 +82,7 @@ impl Machine {
                 None
             }
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
+            Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
         }
     }
 
@@ -179,6 +184,7 @@ impl Machine {
         }
         self.writes.submit(&mut self.context.effects().store);
         if let Some(rest) = rest {
+            self.pause_queues(owner, &rest);
             self.settlements.open(owner).tasks.push_front(rest);
             return false;
         }

@@ -9,15 +9,20 @@ use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 
 use crate::admin::status::{BranchState, Resolution};
+use crate::machine::budget::SETTLE_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
+use crate::machine::settlements::{Rollback, Task};
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck, Transaction};
 use crate::machine::uncommitted::UncommittedSend;
 use crate::store::{EnqueueReason, RemoveReason};
+
+/// The most acknowledgements that a rollback sorts. More are undone in the order in which they were made.
+const MAX_SORTED_ACKS: usize = 16_384;
 
 impl Machine {
     /// Starts committing or preparing a transaction, if the client has asked to do so. Does nothing yet if
@@ -45,7 +50,7 @@ impl Machine {
             self.writes.record(operation);
             self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
-            self.remove_transaction(key, true);
+            self.remove_committed(key);
             self.confirm(request, Ok(Confirmation::Prepared { must_commit: false }));
         } else {
             self.apply_decision(key, decision, request);
@@ -111,7 +116,7 @@ impl Machine {
             self.transactions.mark_prepared(key, Some(self.context.now()));
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
-        let Some(transaction) = self.remove_transaction(key, true).expected() else { return };
+        let Some(transaction) = self.remove_committed(key).expected() else { return };
         self.settle_duplicate_ids(key, true);
         let work = transaction.into_work();
         for TransactedAck { at, delivery } in work.acks {
@@ -158,8 +163,7 @@ impl Machine {
     }
 
     fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &str) {
-        self.roll_back(key, None, reason);
-        self.confirm(request, Err(rolled_back(key, reason)));
+        self.roll_back(key.0, key, None, reason, Some(request));
     }
 
     pub(super) fn request_rollback(
@@ -169,7 +173,7 @@ impl Machine {
         cause: Option<&Cause>,
     ) -> Result<(), ProviderError> {
         self.transactions.check_rollback(connection, id)?;
-        self.abort_transaction(&transaction_key(connection, id), cause);
+        self.abort_transaction(connection, &transaction_key(connection, id), cause);
         Ok(())
     }
 
@@ -185,6 +189,7 @@ impl Machine {
             Resolution::Rollback => {
                 self.transactions.record_heuristic(xid, BranchState::HeuristicRollback)?;
                 self.abort_transaction(
+                    NO_CONNECTION,
                     &key,
                     Some(&Cause::failure("an operator rolled back the transaction")),
                 );
@@ -204,7 +209,7 @@ impl Machine {
             .filter_map(|number| self.cancel_blocked_send(number, ProviderError::ConnectionLost))
             .collect();
         for transaction in self.transactions.disconnect(connection) {
-            self.abort_transaction(&transaction, Some(cause));
+            self.abort_transaction(connection, &transaction, Some(cause));
         }
         // An XA branch that other connections have joined still exists, but must not commit without these sends.
         for transaction in incomplete {
@@ -212,29 +217,52 @@ impl Machine {
         }
     }
 
-    /// Removes a completed transaction. For an XA branch, notifies the connections that worked on it.
-    fn remove_transaction(&mut self, key: &TransactionKey, is_committed: bool) -> Option<Transaction> {
+    fn remove_committed(&mut self, key: &TransactionKey) -> Option<Transaction> {
         let transaction = self.transactions.remove(key)?;
-        if let TransactionId::Xa(xid) = &key.1 {
-            let notify = |connection| (connection, Event::BranchCompleted { xid: xid.clone(), is_committed });
-            self.context.effects().notifications.extend(transaction.participants().map(notify));
-        }
+        self.notify_participants(key, transaction.participants(), true);
         Some(transaction)
     }
 
-    /// Rolls back a transaction and fails any commit or prepare request that is still waiting.
-    pub(super) fn abort_transaction(&mut self, key: &TransactionKey, cause: Option<&Cause>) {
+    /// Tells the connections that worked on an XA branch that it has completed.
+    fn notify_participants(
+        &mut self,
+        key: &TransactionKey,
+        participants: impl IntoIterator<Item = ConnectionKey>,
+        is_committed: bool,
+    ) {
+        if let TransactionId::Xa(xid) = &key.1 {
+            let notify = |connection| (connection, Event::BranchCompleted { xid: xid.clone(), is_committed });
+            self.context.effects().notifications.extend(participants.into_iter().map(notify));
+        }
+    }
+
+    /// Rolls back a transaction and fails any commit or prepare request that is still waiting. The later commands of
+    /// `owner` wait for the rollback.
+    pub(super) fn abort_transaction(
+        &mut self,
+        owner: ConnectionKey,
+        key: &TransactionKey,
+        cause: Option<&Cause>,
+    ) {
         let reason = cause.map_or("requested by the client", |cause| &cause.text);
         if let Some((_, request)) = self.transactions.get_mut(key).and_then(|it| it.pending_decision()) {
             self.confirm(request, Err(rolled_back(key, reason)));
         }
-        self.roll_back(key, cause, reason);
+        self.roll_back(owner, key, cause, reason, None);
     }
 
-    /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that includes
-    /// `reason`. If the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
-    fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &str) {
-        let Some(transaction) = self.remove_transaction(key, false).expected() else { return };
+    /// Rolls back a transaction. Any of its sends that are still blocked, and the request `rejected`, fail with an error
+    /// that includes `reason`. If the rollback dead-letters a message, `cause` is recorded as that message's failure
+    /// cause.
+    fn roll_back(
+        &mut self,
+        owner: ConnectionKey,
+        key: &TransactionKey,
+        cause: Option<&Cause>,
+        reason: &str,
+        rejected: Option<RequestId>,
+    ) {
+        let Some(transaction) = self.transactions.remove(key).expected() else { return };
         self.settle_duplicate_ids(key, false);
         for &number in transaction.blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
@@ -243,22 +271,55 @@ impl Machine {
             self.writes.record(operation);
         }
         let was_in_doubt = transaction.is_in_doubt();
+        let participants = transaction.participants().collect();
         let mut work = transaction.into_work();
-        for UncommittedSend { routed, id, .. } in work.sends.into_vec() {
-            // Clear the message's in-doubt flag only if this transaction set it. Another transaction may have
-            // sent the same message.
-            if was_in_doubt && let Some(id) = id {
-                self.dedup.clear_in_doubt(&id);
+        if work.acks.len() <= MAX_SORTED_ACKS {
+            // Sort so that messages reach the dead-letter queue in their original order.
+            work.acks.sort_by_key(|ack| ack.at);
+        }
+        let rollback = Rollback {
+            key: key.clone(),
+            participants,
+            sends: work.sends.into_vec().into_iter(),
+            acks: work.acks.into_iter(),
+            was_in_doubt,
+            cause: cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back")),
+            rejected: rejected.map(|request| (request, rolled_back(key, reason))),
+        };
+        if let Some(rest) = self.continue_rollback(rollback) {
+            self.postpone_task(owner, Task::RollBack(Box::new(rest)));
+        }
+    }
+
+    /// Releases the sends of a rolled-back transaction and undoes its acknowledgements. Returns what is left when the
+    /// budget is spent.
+    pub(super) fn continue_rollback(&mut self, mut rollback: Rollback) -> Option<Rollback> {
+        while rollback.sends.len() + rollback.acks.len() > 0 {
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(rollback);
             }
-            self.report_rolled_back(routed.target);
-            self.cache.release_routed(routed);
+            if let Some(UncommittedSend { routed, id, .. }) = rollback.sends.next() {
+                self.context.budget().charge_settlement(settlement_cost(&routed));
+                // Clear the message's in-doubt flag only if this transaction set it. Another transaction may have
+                // sent the same message.
+                if rollback.was_in_doubt
+                    && let Some(id) = id
+                {
+                    self.dedup.clear_in_doubt(&id);
+                }
+                self.report_rolled_back(routed.target);
+                self.cache.release_routed(routed);
+            } else if let Some(ack) = rollback.acks.next() {
+                self.context.budget().charge_settlement(SETTLE_COST);
+                self.undo_ack(ack, &rollback.cause);
+            }
         }
-        let cause = cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back"));
-        // Sort so that messages reach the dead-letter queue in their original order.
-        work.acks.sort_by_key(|ack| ack.at);
-        for ack in work.acks {
-            self.undo_ack(ack, &cause);
+        // The participants may ask for a redelivery as soon as they know, so the deliveries must be theirs again.
+        self.notify_participants(&rollback.key, rollback.participants, false);
+        if let Some((request, error)) = rollback.rejected {
+            self.confirm(request, Err(error));
         }
+        None
     }
 
     /// Undoes a transacted acknowledgement during rollback. If the consumer is still open, the message
@@ -283,6 +344,12 @@ impl Machine {
         }
         self.remove_consumer_if_finished(key);
     }
+}
+
+/// Returns the cost of enqueuing or releasing a transacted send, with the copies for all of its recipients.
+fn settlement_cost(routed: &RoutedMessage) -> u64 {
+    let own = SETTLE_COST * routed.copies.len().max(1) as u64;
+    own + routed.forwards.iter().map(settlement_cost).sum::<u64>()
 }
 
 pub(super) fn rolled_back(key: &TransactionKey, reason: &str) -> ProviderError {
