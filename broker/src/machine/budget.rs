@@ -10,10 +10,9 @@
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
-//! Acknowledgements, closes and rollbacks are interrupted too, but later commands must see their whole effect. Those
-//! commands therefore wait for them. See `settlements.rs`.
-//!
-//! Commits follow neither rule. They take time in proportion to their messages, which `unsettled.rs` limits.
+//! Acknowledgements, closes, prepares, commits and rollbacks are interrupted too, but later commands must see their
+//! whole effect. Those commands therefore wait for them. See `settlements.rs`. "Remaining risks" in `SECURITY.md` lists
+//! the work that follows neither rule.
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;

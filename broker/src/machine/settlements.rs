@@ -3,6 +3,10 @@
 //! Such an operation does what fits in its step, and leaves the rest as [`Task`]s in the [`Settlement`] of its
 //! connection. Ticks continue the tasks in order. The connection's later inputs wait behind them, so each command still
 //! sees the whole effect of the earlier ones. A connection has a settlement only while something is waiting.
+//!
+//! A commit is one record in the store, so only its effects in memory take several steps. The store has numbered the
+//! committed messages together, and their queues must number them alike. The store's later results therefore wait
+//! behind a commit with stored sends, in the settlement of [`STORE`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,8 +18,12 @@ use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
-use super::transactions::TransactedAck;
+use super::transactions::{Decision, TransactedAck};
 use super::uncommitted::UncommittedSend;
+use crate::store::StoreOperation;
+
+/// The owner of the settlement whose inputs are the results of the store.
+pub(crate) const STORE: ConnectionKey = ConnectionKey(u64::MAX);
 
 /// The unfinished part of an operation.
 #[derive(Debug)]
@@ -47,6 +55,30 @@ pub(crate) enum Task {
     /// Waits for the settlement of an earlier connection of the same client.
     Follow(ConnectionKey),
     RollBack(Box<Rollback>),
+    Decide(Box<UnwrittenDecision>),
+    Commit(Box<Commit>),
+}
+
+/// A commit or prepare record that is written once all messages of its transaction are marked as in doubt.
+#[derive(Debug)]
+pub(crate) struct UnwrittenDecision {
+    pub(crate) key: TransactionKey,
+    pub(crate) decision: Decision,
+    pub(crate) request: RequestId,
+    pub(crate) operation: StoreOperation,
+    /// The number of messages that have been marked.
+    pub(crate) marked: usize,
+}
+
+/// The messages of a committed transaction that have not been removed or enqueued yet.
+#[derive(Debug)]
+pub(crate) struct Commit {
+    pub(crate) key: TransactionKey,
+    pub(crate) participants: Vec<ConnectionKey>,
+    pub(crate) sends: IntoIter<UncommittedSend>,
+    pub(crate) acks: IntoIter<TransactedAck>,
+    pub(crate) origin: Option<ConnectionKey>,
+    pub(crate) request: RequestId,
 }
 
 /// The messages of a rolled-back transaction that have not been released or returned yet.
@@ -72,7 +104,7 @@ impl Task {
             | Self::Fail { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
-            Self::Follow(_) | Self::RollBack(_) => None,
+            Self::Follow(_) | Self::RollBack(_) | Self::Decide(_) | Self::Commit(_) => None,
         }
     }
 }
@@ -121,6 +153,9 @@ pub(crate) struct Settlements {
     by_owner: BTreeMap<ConnectionKey, Settlement>,
     /// The number of settlements that have paused each queue.
     pauses: BTreeMap<QueueKey, usize>,
+    /// An `Input::Spilled` that waits for the commits. Their messages are in no transaction or queue, where it could
+    /// find them.
+    spill_result: Option<Input>,
 }
 
 impl Settlements {
@@ -147,6 +182,22 @@ impl Settlements {
 
     pub(crate) fn remove(&mut self, owner: ConnectionKey) {
         self.by_owner.remove(&owner);
+    }
+
+    /// Keeps an `Input::Spilled` if a commit is unfinished. Otherwise returns it.
+    pub(crate) fn hold_spill_result(&mut self, input: Input) -> Option<Input> {
+        let mut tasks = self.by_owner.values().flat_map(|it| &it.tasks);
+        if !tasks.any(|task| matches!(task, Task::Commit(_))) {
+            return Some(input);
+        }
+        self.spill_result = Some(input);
+        None
+    }
+
+    /// Returns the input that [`Self::hold_spill_result`] has kept, once the commits have finished.
+    pub(crate) fn release_spill_result(&mut self) -> Option<Input> {
+        let input = self.spill_result.take()?;
+        self.hold_spill_result(input)
     }
 
     /// Returns the latest connection that has a settlement and shares a name with `names`.

@@ -192,6 +192,11 @@ impl Transaction {
         })
     }
 
+    /// Returns whether the commit may enqueue messages that are in the store.
+    pub(crate) fn may_store_sends(&self) -> bool {
+        self.is_stored && !self.work.sends.is_empty()
+    }
+
     pub(crate) fn rollback_operation(&self) -> Option<StoreOperation> {
         self.is_stored.then(|| StoreOperation::Rollback(self.store_id.clone()))
     }

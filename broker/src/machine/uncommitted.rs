@@ -130,9 +130,9 @@ impl UncommittedSends {
         self.storing_count > 0
     }
 
-    /// Returns the ids of the stored messages.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = &MessageId> {
-        self.sends.iter().flat_map(|send| &send.id)
+    /// Returns the id of the send at `index`, if its message is stored.
+    pub(crate) fn id_at(&self, index: usize) -> Option<&MessageId> {
+        self.sends.get(index)?.id.as_ref()
     }
 
     pub(crate) fn into_vec(self) -> Vec<UncommittedSend> {

@@ -130,3 +130,47 @@ fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
     assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
 }
+
+#[test]
+fn large_commit_removes_its_acknowledged_messages_in_slices() {
+    let (mut harness, consumer, _) = start();
+    acknowledge_in_transaction(&mut harness, consumer);
+    let commit = harness.commit(consumer.connection, 1);
+    assert_eq!(harness.outcome(commit), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
+}
+
+/// Returns a connection that has sent `count` persistent messages in transaction 1.
+fn start_with_sends(count: u64) -> (Harness, ConnectionKey) {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.begin(connection, 1);
+    (1..=count).for_each(|n| _ = harness.send_in(connection, 1, message(&queue("q"), n)));
+    harness.operations.clear();
+    (harness, connection)
+}
+
+#[test]
+fn large_commit_enqueues_in_slices_and_in_the_order_of_the_store() {
+    let (mut harness, connection) = start_with_sends(COUNT);
+    let other = harness.connect();
+    let commit = harness.commit(connection, 1);
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    harness.call_ok(other, send(non_persistent(&queue("bystander"), 1), None));
+    assert_eq!(harness.outcome(commit), None);
+    finish_in_slices(&mut harness, |harness| harness.stats(&queue("q")).pending.min(COUNT));
+    assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
+    let (mut harness, connection) = start_with_sends(2 * COUNT);
+    harness.commit(connection, 1);
+    assert!(harness.operations.is_empty(), "one step marked all messages as in doubt");
+    harness.step(Input::Disconnected { connection });
+    harness.finish_postponed();
+    assert!(matches!(harness.operations[..], [StoreOperation::Commit(_)]));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=2 * COUNT));
+}

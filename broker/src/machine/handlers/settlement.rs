@@ -7,7 +7,7 @@ use crate::machine::budget::{INPUT_COST, SETTLE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, RequestId};
 use crate::machine::io::Input;
-use crate::machine::settlements::{ClientNames, Task};
+use crate::machine::settlements::{ClientNames, STORE, Task};
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
 use crate::machine::timers::Timer;
@@ -83,6 +83,8 @@ impl Machine {
             }
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
             Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
+            Task::Decide(unwritten) => self.write_decision(*unwritten).map(Box::new).map(Task::Decide),
+            Task::Commit(commit) => self.continue_commit(*commit).map(Box::new).map(Task::Commit),
         }
     }
 
@@ -115,6 +117,8 @@ impl Machine {
                 *connection
             }
             Input::Command { connection, .. } | Input::Disconnected { connection } => *connection,
+            Input::Stored { .. } | Input::StoreFull { .. } | Input::StoreSpaceAvailable => STORE,
+            Input::Spilled { .. } => return self.settlements.hold_spill_result(input),
             _ => return Some(input),
         };
         let Some(settlement) = self.settlements.get_mut(owner) else { return Some(input) };
@@ -178,6 +182,7 @@ impl Machine {
         let mark = self.writes.mark();
         // A transaction that has completed in the meantime may have settled the last deliveries of a closed consumer.
         let is_obsolete = task.consumer().is_some_and(|key| self.clients.consumer(key).is_none());
+        let is_commit = matches!(task, Task::Commit(_));
         let rest = if is_obsolete { None } else { self.run_task(task) };
         if let Some(request) = self.settlements.open(owner).request {
             self.writes.defer_confirmation(request, mark);
@@ -187,6 +192,9 @@ impl Machine {
             self.pause_queues(owner, &rest);
             self.settlements.open(owner).tasks.push_front(rest);
             return false;
+        }
+        if is_commit && let Some(input) = self.settlements.release_spill_result() {
+            self.handle_input(input);
         }
         if !self.settlements.has_tasks(owner) {
             self.finish_tasks(owner);

@@ -9,15 +9,15 @@ use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 
 use crate::admin::status::{BranchState, Resolution};
-use crate::machine::budget::SETTLE_COST;
+use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
-use crate::machine::settlements::{Rollback, Task};
+use crate::machine::settlements::{Commit, Rollback, STORE, Task, UnwrittenDecision};
 use crate::machine::state::Machine;
-use crate::machine::transactions::{Decision, TransactedAck, Transaction};
+use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
 use crate::store::{EnqueueReason, RemoveReason};
 
@@ -37,24 +37,44 @@ impl Machine {
             return;
         }
         if let Some(operation) = transaction.begin_storing(decision) {
-            if decision == Decision::Prepare {
-                for TransactedAck { at, delivery } in &transaction.work().acks {
-                    if let Some(consumer) =
-                        delivery.and_then(|(key, _)| self.clients.consumer(key)).expected()
-                    {
-                        self.attempts.clear(consumer, *at);
-                    }
-                }
+            let unwritten = UnwrittenDecision { key: key.clone(), decision, request, operation, marked: 0 };
+            if let Some(rest) = self.write_decision(unwritten) {
+                self.postpone_task(key.0, Task::Decide(Box::new(rest)));
             }
-            self.dedup.mark_in_doubt(transaction.sends().ids());
-            self.writes.record(operation);
-            self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
-            self.remove_committed(key);
+            if let Some(transaction) = self.transactions.remove(key).expected() {
+                self.notify_participants(key, transaction.participants(), true);
+            }
             self.confirm(request, Ok(Confirmation::Prepared { must_commit: false }));
         } else {
             self.apply_decision(key, decision, request);
         }
+    }
+
+    /// Marks a transaction's messages as in doubt, and then writes its commit or prepare record. Returns what is left
+    /// when the budget is spent. In the meantime, the transaction's phase keeps it from changing or rolling back.
+    pub(super) fn write_decision(&mut self, mut unwritten: UnwrittenDecision) -> Option<UnwrittenDecision> {
+        let work = self.transactions.get(&unwritten.key).expected()?.work();
+        let ack_count = if unwritten.decision == Decision::Prepare { work.acks.len() } else { 0 };
+        while unwritten.marked < ack_count + work.sends.len() {
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(unwritten);
+            }
+            self.context.budget().charge_settlement(MESSAGE_COST);
+            if let Some(index) = unwritten.marked.checked_sub(ack_count) {
+                self.dedup.mark_in_doubt(work.sends.id_at(index));
+            } else {
+                let TransactedAck { at, delivery } = work.acks[unwritten.marked];
+                if let Some(consumer) = delivery.and_then(|(key, _)| self.clients.consumer(key)).expected() {
+                    self.attempts.clear(consumer, at);
+                }
+            }
+            unwritten.marked += 1;
+        }
+        let UnwrittenDecision { key, decision, request, operation, .. } = unwritten;
+        self.writes.record(operation);
+        self.writes.on_complete(OnStored::Decision { transaction: key, decision, request });
+        None
     }
 
     /// Marks a transaction rollback-only and fails its blocked sends. If the client has already requested a
@@ -116,31 +136,61 @@ impl Machine {
             self.transactions.mark_prepared(key, Some(self.context.now()));
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
-        let Some(transaction) = self.remove_committed(key).expected() else { return };
+        let Some(transaction) = self.transactions.remove(key).expected() else { return };
         self.settle_duplicate_ids(key, true);
+        let owner = if transaction.may_store_sends() { STORE } else { key.0 };
+        let participants = transaction.participants().collect();
         let work = transaction.into_work();
-        for TransactedAck { at, delivery } in work.acks {
-            if let Some(removed) = self.remove_entry(at, RemoveReason::Acknowledged) {
-                removed.entry.release(&mut self.cache);
-            }
-            let Some((key, number)) = delivery else { continue };
-            let Some(consumer) = self.clients.consumer_mut(key).expected() else { continue };
-            consumer.settle(number);
-            self.schedule_consumer(key);
-            self.remove_consumer_if_finished(key);
+        let commit = Commit {
+            key: key.clone(),
+            participants,
+            sends: work.sends.into_vec().into_iter(),
+            acks: work.acks.into_iter(),
+            origin: work.origin,
+            request,
+        };
+        if let Some(rest) = self.continue_commit(commit) {
+            self.postpone_task(owner, Task::Commit(Box::new(rest)));
         }
-        for UncommittedSend { routed, id, is_bound, .. } in work.sends.into_vec() {
-            if let Some(id) = id {
-                self.dedup.clear_in_doubt(&id);
-                self.dedup.record_stored(&id);
+    }
+
+    /// Removes the messages that a committed transaction has acknowledged, and enqueues its sends. Returns what is left
+    /// when the budget is spent.
+    pub(super) fn continue_commit(&mut self, mut commit: Commit) -> Option<Commit> {
+        while commit.acks.len() + commit.sends.len() > 0 {
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(commit);
             }
-            if is_bound {
-                self.enqueue_bound(routed);
-            } else {
-                self.enqueue_routed(routed, EnqueueReason::Sent, work.origin);
+            if let Some(ack) = commit.acks.next() {
+                self.context.budget().charge_settlement(SETTLE_COST);
+                self.commit_ack(ack);
+            } else if let Some(UncommittedSend { routed, id, is_bound, .. }) = commit.sends.next() {
+                self.context.budget().charge_settlement(settlement_cost(&routed));
+                if let Some(id) = id {
+                    self.dedup.clear_in_doubt(&id);
+                    self.dedup.record_stored(&id);
+                }
+                if is_bound {
+                    self.enqueue_bound(routed);
+                } else {
+                    self.enqueue_routed(routed, EnqueueReason::Sent, commit.origin);
+                }
             }
         }
-        self.confirm(request, Ok(Confirmation::Done));
+        self.notify_participants(&commit.key, commit.participants, true);
+        self.confirm(commit.request, Ok(Confirmation::Done));
+        None
+    }
+
+    fn commit_ack(&mut self, TransactedAck { at, delivery }: TransactedAck) {
+        if let Some(removed) = self.remove_entry(at, RemoveReason::Acknowledged) {
+            removed.entry.release(&mut self.cache);
+        }
+        let Some((key, number)) = delivery else { return };
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        consumer.settle(number);
+        self.schedule_consumer(key);
+        self.remove_consumer_if_finished(key);
     }
 
     /// Enqueues a topic message whose subscribers were chosen before the commit.
@@ -215,12 +265,6 @@ impl Machine {
         for transaction in incomplete {
             self.fail_transaction(&transaction, &ProviderError::ConnectionLost);
         }
-    }
-
-    fn remove_committed(&mut self, key: &TransactionKey) -> Option<Transaction> {
-        let transaction = self.transactions.remove(key)?;
-        self.notify_participants(key, transaction.participants(), true);
-        Some(transaction)
     }
 
     /// Tells the connections that worked on an XA branch that it has completed.
