@@ -1,9 +1,5 @@
-//! Limits the messages that a user can make the broker settle in one step.
-//!
-//! Later commands must see the whole effect of an acknowledgement, a commit or a rollback, so these cannot be spread
-//! over several steps. Nor can they be rejected for their size. The messages are therefore limited as they accumulate:
-//! the unacknowledged deliveries of each consumer, and the sends and acknowledgements in each connection's
-//! transactions.
+//! Limits the sends and acknowledgements in each connection's transactions. Each of them keeps a few hundred bytes
+//! that cannot leave memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +19,7 @@ pub(crate) fn max_unsettled(account: &Account) -> Option<u64> {
     Some((account.limit(Resource::BufferedBytes) / BYTES_PER_MESSAGE).max(MIN_MESSAGES))
 }
 
-/// The number of messages in the transactions that one connection has begun. They are counted together, because
-/// closing the connection rolls back all of them.
+/// The number of messages in the transactions that one connection has begun.
 #[derive(Debug, Default)]
 pub(crate) struct UncommittedCount(Arc<AtomicU64>);
 

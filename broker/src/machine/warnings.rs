@@ -13,7 +13,6 @@ pub(crate) enum WarningKind {
     Full,
     Eviction,
     Spill,
-    Unacknowledged,
 }
 
 #[derive(Debug, Default)]

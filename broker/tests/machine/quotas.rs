@@ -359,7 +359,7 @@ fn transacted(destination: &Destination, transaction: u64) -> Command {
 }
 
 #[test]
-fn consumer_pauses_at_its_limit_of_unacknowledged_messages() {
+fn transaction_that_receives_more_than_its_limit_fails_instead_of_waiting() {
     for credit in [window(u32::MAX), Credit::Explicit] {
         let (mut harness, q) = (start_with_small_budget(), queue("q"));
         let producer = harness.connect();
@@ -370,10 +370,11 @@ fn consumer_pauses_at_its_limit_of_unacknowledged_messages() {
             harness.grant(consumer, u32::MAX);
         }
         harness.finish_postponed();
-        assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=MAX_UNSETTLED));
-        assert!(harness.warnings.iter().any(|it| it.text.contains("`broker.quotas.buffered_bytes`")));
-        harness.ack(consumer, 1, 2, AckKind::Standard);
-        assert_eq!(sequences(&harness.received(consumer)), [MAX_UNSETTLED + 1, MAX_UNSETTLED + 2]);
+        assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=MAX_UNSETTLED + 5));
+        harness.begin(EVE, 1);
+        harness.ack_in(consumer, 1, 1, MAX_UNSETTLED);
+        let ack = acknowledge(consumer, 1, u64::MAX, AckKind::Standard, Some(TransactionId::Local(1)));
+        assert_exceeds(&mut harness, ack, Resource::BufferedBytes);
     }
 }
 

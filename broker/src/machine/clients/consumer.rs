@@ -27,7 +27,6 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
 use crate::machine::sequence_map::SequenceMap;
-use crate::machine::unsettled::max_unsettled;
 use crate::machine::usage::UsageToken;
 use crate::store::StoredId;
 
@@ -67,8 +66,6 @@ pub(crate) struct Consumer {
     pub(crate) ends_delays_on_close: bool,
     /// Unsettled deliveries, keyed by delivery number.
     unacked: SequenceMap<u64, Unacked>,
-    /// The number of `unacked` deliveries at which the consumer has no credit, whatever the client has asked for.
-    max_unacked: u64,
     last_number: u64,
     delivered_through: u64,
     /// The number of `unacked` deliveries that reached the application.
@@ -133,7 +130,6 @@ impl Consumer {
     /// Creates a consumer that is not attached to a queue yet.
     pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe, charge: Option<(Charge, usize)>) -> Self {
         let spans_queues = !subscribe.destination.is_physical() && !subscribe.destination.is_topic();
-        let max_unacked = charge.as_ref().and_then(|(charge, _)| max_unsettled(charge.account()));
         Self {
             key,
             session: subscribe.session,
@@ -154,7 +150,6 @@ impl Consumer {
             reserved: BTreeSet::new(),
             ends_delays_on_close: false,
             unacked: SequenceMap::default(),
-            max_unacked: max_unacked.unwrap_or(u64::MAX),
             last_number: 0,
             delivered_through: 0,
             delivered_unacked: 0,
@@ -268,20 +263,14 @@ impl Consumer {
 
     /// Returns the number of additional messages that may be dispatched.
     pub(crate) fn credit(&self) -> u64 {
-        let requested = match self.flow {
+        match self.flow {
             Flow::Window { prefetch, extension } => {
                 let window = prefetch.saturating_add(self.delivered_unacked.min(extension));
                 let free_bytes = MAX_PREFETCH_BYTES.saturating_sub(self.buffered_bytes);
                 window.saturating_sub(self.unacked.len() as u64).min(free_bytes.div_ceil(self.last_size))
             }
             Flow::Explicit(credit) => credit.available(),
-        };
-        requested.min(self.max_unacked.saturating_sub(self.unacked.len() as u64))
-    }
-
-    /// Returns whether the consumer has as many unsettled deliveries as its user's quota allows.
-    pub(crate) fn is_at_quota(&self) -> bool {
-        self.unacked.len() as u64 >= self.max_unacked
+        }
     }
 
     pub(crate) fn is_window_full(&self) -> bool {

@@ -15,7 +15,6 @@ use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::machine::warnings::WarningKind;
 
 impl Machine {
     /// Admits blocked sends, dispatches messages and pages out idle messages, until no work remains.
@@ -134,15 +133,7 @@ impl Machine {
                 break;
             };
             consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
-            let is_at_quota = consumer.is_at_quota();
             self.clients.push_consumer_delivery(key, dispatch);
-            if is_at_quota {
-                self.warn_queue(queue_key, WarningKind::Unacknowledged, |_| {
-                    "consumer paused until it acknowledges or commits: it has one unacknowledged message for each \
-                     KiB of `broker.quotas.buffered_bytes`"
-                        .to_owned()
-                });
-            }
         }
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
         if queue.dispatcher_mut().end_pass() || !is_complete {
