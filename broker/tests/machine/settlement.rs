@@ -1,0 +1,176 @@
+//! Tests that operations which settle many messages take several steps, and have the same effect as in one step.
+
+use std::time::Duration;
+
+use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker::store::StoreOperation;
+use corriere_core::provider::{AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit};
+use corriere_core::{ConnectionId, SessionId, TransactionId};
+
+use super::harness::*;
+
+const COUNT: u64 = 10_000;
+const MAX_PER_STEP: u64 = 4_100;
+
+fn unlimited_consumer(harness: &mut Harness, connection: ConnectionKey) -> Consumer {
+    let consumer = harness.consumer(connection, &queue("q"), Credit::Explicit);
+    harness.grant(consumer, u32::MAX);
+    harness.finish_postponed();
+    consumer
+}
+
+/// Returns a consumer whose application has received [`COUNT`] persistent messages, and another connection.
+fn start() -> (Harness, Consumer, ConnectionKey) {
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect_as(Some("client")), harness.connect());
+    (1..=COUNT).for_each(|n| _ = harness.send(other, message(&queue("q"), n)));
+    let consumer = unlimited_consumer(&mut harness, connection);
+    assert_eq!(harness.received(consumer).len() as u64, COUNT);
+    harness.mark_delivered(consumer, COUNT);
+    harness.operations.clear();
+    (harness, consumer, other)
+}
+
+/// Ticks until no work is postponed. Checks that `progress` reaches [`COUNT`], and never by much in one step.
+#[track_caller]
+fn finish_in_slices(harness: &mut Harness, progress: fn(&Harness) -> u64) {
+    let mut done = 0;
+    for _ in 0..100 {
+        let previous = std::mem::replace(&mut done, progress(harness));
+        assert!(done - previous <= MAX_PER_STEP, "{} messages in one step", done - previous);
+        if harness.wake_at != Some(harness.now) {
+            break;
+        }
+        harness.step(Input::Tick);
+    }
+    assert_eq!(done, COUNT);
+}
+
+fn acknowledged(harness: &Harness) -> u64 {
+    harness.stats(&queue("q")).acknowledged
+}
+
+fn failed_deliveries(harness: &Harness) -> u64 {
+    harness.operations.iter().filter(|it| matches!(it, StoreOperation::DeliveryState { .. })).count() as u64
+}
+
+#[test]
+fn large_acknowledgement_holds_only_its_own_connection_and_spares_later_deliveries() {
+    let (mut harness, consumer, other) = start();
+    harness.store_paused = true;
+    let ack =
+        harness.submit(consumer.connection, acknowledge(consumer, 1, u64::MAX, AckKind::Standard, None));
+    let later = harness.submit(consumer.connection, Command::WatchEvents);
+    harness.call_ok(other, send(non_persistent(&queue("q"), COUNT + 1), None));
+    assert_eq!(sequences(&harness.received(consumer)), [COUNT + 1]);
+    assert_eq!(harness.outcome(later), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(later), Some(&Ok(Confirmation::Done)));
+    while !harness.pending_batches.is_empty() {
+        assert_eq!(harness.outcome(ack), None, "confirmed before the last slice was stored");
+        harness.complete_batch(Ok(()));
+    }
+    assert_eq!(harness.outcome(ack), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.pending(&queue("q")), [COUNT + 1]);
+}
+
+#[test]
+fn large_redelivery_keeps_the_order() {
+    let (mut harness, consumer, other) = start();
+    let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: Cause::failure("E1") };
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, kind, None));
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn lost_connection_returns_its_messages_in_slices_ahead_of_newer_ones() {
+    let (mut harness, consumer, other) = start();
+    let successor = unlimited_consumer(&mut harness, other);
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn client_that_reconnects_waits_for_its_earlier_connection() {
+    let (mut harness, consumer, _) = start();
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
+    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
+    let open = Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client };
+    let open = harness.submit(connection, open);
+    assert_eq!(harness.outcome(open), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
+}
+
+/// Begins transaction 1, and acknowledges all deliveries in it.
+fn acknowledge_in_transaction(harness: &mut Harness, consumer: Consumer) {
+    harness.begin(consumer.connection, 1);
+    let ack = acknowledge(consumer, 1, COUNT, AckKind::Standard, Some(TransactionId::Local(1)));
+    harness.submit(consumer.connection, ack);
+    finish_in_slices(harness, |harness| harness.operations.len() as u64);
+}
+
+#[test]
+fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
+    let (mut harness, consumer, other) = start();
+    acknowledge_in_transaction(&mut harness, consumer);
+    harness.close(consumer, COUNT);
+    let successor = unlimited_consumer(&mut harness, other);
+    let rollback = Command::Rollback { transaction: TransactionId::Local(1), cause: None };
+    let rollback = harness.submit(consumer.connection, rollback);
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    assert_eq!(harness.outcome(rollback), None);
+    finish_in_slices(&mut harness, failed_deliveries);
+    assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn large_commit_removes_its_acknowledged_messages_in_slices() {
+    let (mut harness, consumer, _) = start();
+    acknowledge_in_transaction(&mut harness, consumer);
+    let commit = harness.commit(consumer.connection, 1);
+    assert_eq!(harness.outcome(commit), None);
+    finish_in_slices(&mut harness, acknowledged);
+    assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
+}
+
+/// Returns a connection that has sent `count` persistent messages in transaction 1.
+fn start_with_sends(count: u64) -> (Harness, ConnectionKey) {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.begin(connection, 1);
+    (1..=count).for_each(|n| _ = harness.send_in(connection, 1, message(&queue("q"), n)));
+    harness.operations.clear();
+    (harness, connection)
+}
+
+#[test]
+fn large_commit_enqueues_in_slices_and_in_the_order_of_the_store() {
+    let (mut harness, connection) = start_with_sends(COUNT);
+    let other = harness.connect();
+    let commit = harness.commit(connection, 1);
+    harness.send(other, message(&queue("q"), COUNT + 1));
+    harness.call_ok(other, send(non_persistent(&queue("bystander"), 1), None));
+    assert_eq!(harness.outcome(commit), None);
+    finish_in_slices(&mut harness, |harness| harness.stats(&queue("q")).pending.min(COUNT));
+    assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
+    let (mut harness, connection) = start_with_sends(2 * COUNT);
+    harness.commit(connection, 1);
+    assert!(harness.operations.is_empty(), "one step marked all messages as in doubt");
+    harness.step(Input::Disconnected { connection });
+    harness.finish_postponed();
+    assert!(matches!(harness.operations[..], [StoreOperation::Commit(_)]));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=2 * COUNT));
+}
