@@ -207,6 +207,17 @@ impl Settlements {
         found.map(|(owner, _)| *owner)
     }
 
+    /// Returns the connection whose work must advance for `owner` to make progress. That is `owner` itself, unless it
+    /// follows an earlier connection.
+    pub(crate) fn blocker(&self, mut owner: ConnectionKey) -> ConnectionKey {
+        while let Some(Task::Follow(earlier)) = self.by_owner.get(&owner).and_then(|it| it.tasks.front())
+            && self.contains(*earlier)
+        {
+            owner = *earlier;
+        }
+        owner
+    }
+
     /// Stops dispatch from `queue` while the tasks of `owner` return messages to it, so that later messages do not
     /// overtake them.
     pub(crate) fn pause(&mut self, owner: ConnectionKey, queue: QueueKey) {

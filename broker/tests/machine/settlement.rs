@@ -108,6 +108,20 @@ fn client_that_reconnects_waits_for_its_earlier_connection() {
     assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
 }
 
+#[test]
+fn client_that_reconnects_and_pipelines_is_slowed_down_instead_of_closed() {
+    let (mut harness, consumer, _) = start();
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
+    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
+    let requests: Vec<_> = (0..2 * COUNT).map(|_| harness.submit(connection, Command::WatchEvents)).collect();
+    harness.finish_postponed();
+    for request in requests {
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+}
+
 /// Begins transaction 1, and acknowledges all deliveries in it.
 fn acknowledge_in_transaction(harness: &mut Harness, consumer: Consumer) {
     harness.begin(consumer.connection, 1);

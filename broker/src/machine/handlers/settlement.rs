@@ -136,7 +136,8 @@ impl Machine {
         }
         settlement.inputs.push_back(input);
         if waiting >= THROTTLE_INPUTS {
-            self.resume_settlement(owner);
+            let blocker = self.settlements.blocker(owner);
+            self.resume_settlement(blocker);
         }
         None
     }
