@@ -88,6 +88,8 @@ pub(crate) struct Rollback {
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,
+    /// The queues that the rollback has moved on from. If `acks` is not sorted, it may come back to them.
+    pub(crate) earlier_queues: BTreeSet<QueueKey>,
     pub(crate) was_in_doubt: bool,
     pub(crate) cause: Cause,
     /// The commit or prepare request that caused the rollback, and its error.

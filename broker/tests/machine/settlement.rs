@@ -146,6 +146,29 @@ fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
 }
 
 #[test]
+fn rollback_that_is_too_large_to_sort_keeps_the_order_of_each_queue() {
+    const LARGE: u64 = 2 * COUNT;
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect(), harness.connect());
+    (1..=LARGE).for_each(|n| _ = harness.send(other, message(&queue("q"), n)));
+    (1..=2).for_each(|n| _ = harness.send(other, message(&queue("small"), LARGE + n)));
+    let large = unlimited_consumer(&mut harness, connection);
+    let small = harness.consumer(connection, &queue("small"), window(9));
+    harness.begin(connection, 1);
+    harness.ack_in(small, 1, 1, 1);
+    let ack = acknowledge(large, 1, LARGE, AckKind::Standard, Some(TransactionId::Local(1)));
+    harness.submit(connection, ack);
+    harness.finish_postponed();
+    harness.ack_in(small, 1, 2, 2);
+    harness.close(small, 2);
+    let successor = harness.consumer(other, &queue("small"), window(9));
+    harness.submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
+    harness.send(other, message(&queue("small"), LARGE + 3));
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(successor)), [LARGE + 1, LARGE + 2, LARGE + 3]);
+}
+
+#[test]
 fn large_commit_removes_its_acknowledged_messages_in_slices() {
     let (mut harness, consumer, _) = start();
     acknowledge_in_transaction(&mut harness, consumer);

@@ -52,6 +52,9 @@ impl Machine {
             && let Some(next) = rollback.acks.as_slice().first()
         {
             self.settlements.pause(owner, next.at.queue);
+            for queue in &rollback.earlier_queues {
+                self.settlements.pause(owner, *queue);
+            }
         }
     }
 

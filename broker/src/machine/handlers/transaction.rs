@@ -3,6 +3,7 @@
 //! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
 //! only one small record.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
@@ -326,6 +327,7 @@ impl Machine {
             participants,
             sends: work.sends.into_vec().into_iter(),
             acks: work.acks.into_iter(),
+            earlier_queues: BTreeSet::new(),
             was_in_doubt,
             cause: cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back")),
             rejected: rejected.map(|request| (request, rolled_back(key, reason))),
@@ -356,6 +358,9 @@ impl Machine {
             } else if let Some(ack) = rollback.acks.next() {
                 self.context.budget().charge_settlement(SETTLE_COST);
                 self.undo_ack(ack, &rollback.cause);
+                if rollback.acks.as_slice().first().is_some_and(|next| next.at.queue != ack.at.queue) {
+                    rollback.earlier_queues.insert(ack.at.queue);
+                }
             }
         }
         // The participants may ask for a redelivery as soon as they know, so the deliveries must be theirs again.
