@@ -35,6 +35,7 @@ mod redelivery;
 mod routing;
 mod selection;
 mod settlement;
+mod settlement_outcomes;
 mod slow_consumers;
 mod spill;
 mod store_full;
