@@ -18,6 +18,7 @@ mod drain;
 mod faults;
 mod harness;
 mod history;
+mod large_operations;
 mod oracle;
 mod oracle_tests;
 mod runner;
