@@ -180,6 +180,10 @@ impl Protocol for Amqp {
                 self.send(None, &described(0x77, &composite(0x31, &[])), output);
                 self.transactions += 1;
             }
+            Action::End { commits } => {
+                let fields = [binary(&self.transactions.to_be_bytes()), boolean(!commits)];
+                self.send(None, &described(0x77, &composite(0x32, &fields)), output);
+            }
             Action::Bomb(to) => {
                 let nulls = compound(0xd0, 2_000_000, &null().repeat(2_000_000));
                 self.send(Some(to), &described(0x76, &nulls), output);

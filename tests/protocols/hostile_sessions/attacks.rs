@@ -57,8 +57,10 @@ pub(super) enum Action {
     Send(Outgoing),
     /// Asks for as many messages as possible, and never acknowledges them.
     Subscribe { to: Place, selector: Option<String>, is_durable: bool },
-    /// Begins a transaction that never ends.
+    /// Begins a transaction, and leaves the earlier ones open.
     Begin,
+    /// Commits or rolls back the latest transaction. Another must begin before the next send.
+    End { commits: bool },
     /// Sends a small request that takes much more memory once it is inflated or parsed.
     Bomb(Place),
     /// Starts a message of [`HUGE_BYTES`] that never ends.
@@ -103,6 +105,16 @@ const RECIPES: &[Recipe] = &[
     ("uncommitted", 4, 2_000, |base, n| if n == 0 { Action::Begin } else { sized(base, 256 * 1024) }),
     ("unacknowledged", 4, 2_000, |base, n| {
         if n < 10 { subscribe(base.to.clone(), None) } else { sized(base, 256 * 1024) }
+    }),
+    // The broker needs several steps to end each of these transactions. The last one is open at the close.
+    ("large_transactions", 2, 17_000, |base, n| match n % 6_000 {
+        0 => Action::Begin,
+        5_999 => Action::End { commits: n < 6_000 },
+        _ => Action::Send(base.clone()),
+    }),
+    ("abandoned_backlogs", 2, 10_000, |base, n| match n {
+        0 => subscribe(base.to.clone(), None),
+        _ => Action::Send(base.clone()),
     }),
     ("large_messages", 2, 100, |base, _| sized(base, 8 * MIB)),
     ("small_messages", 4, 1_000_000, |base, _| Action::Send(base.clone())),
@@ -185,7 +197,11 @@ impl Attack {
             name,
             user,
             connections: random.between(connections.div_ceil(2), connections),
-            logins: if name == "reconnects" { 1_000 } else { 1 },
+            logins: match name {
+                "reconnects" => 1_000,
+                "large_transactions" | "abandoned_backlogs" => 10,
+                _ => 1,
+            },
             reads: random.one_in(2),
             base: Outgoing { is_persistent: random.one_in(2), ..Outgoing::to(to) },
             count,

@@ -76,7 +76,7 @@ impl Protocol for Rest {
                 }
                 request(identity, &line, "text/plain", "")
             }
-            Action::Begin => String::new(),
+            Action::Begin | Action::End { .. } => String::new(),
             Action::Bomb(to) => {
                 let line = format!("POST {}&amq-msg-type=stream", path(to));
                 request(identity, &line, JSON, &format!("[{}0]", "0,".repeat(500_000)))
@@ -116,7 +116,7 @@ impl Protocol for Admin {
                 let line = format!("POST /api/v1/queues/{}/receive", escape(&to.name));
                 request(&self.0, &line, JSON, &body.to_string())
             }
-            Action::Begin => String::new(),
+            Action::Begin | Action::End { .. } => String::new(),
             Action::Bomb(to) => request(
                 &self.0,
                 &post(to),

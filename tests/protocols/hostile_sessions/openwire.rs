@@ -149,6 +149,20 @@ impl Protocol for OpenWire {
                 };
                 put(begin, id, output);
             }
+            Action::End { commits } => {
+                let operation = if *commits {
+                    TransactionOperation::CommitOnePhase
+                } else {
+                    TransactionOperation::Rollback
+                };
+                let end = TransactionInfo {
+                    connection_id: Some(self.connection.clone()),
+                    transaction_id: self.transaction.take(),
+                    operation,
+                    ..Default::default()
+                };
+                put(end, id, output);
+            }
             Action::Bomb(to) => {
                 let mut message = self.message(&Outgoing::to(to.clone()), output);
                 (message.kind, message.compressed) = (MessageKind::Bytes, true);

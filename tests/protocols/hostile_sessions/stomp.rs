@@ -59,6 +59,10 @@ impl Protocol for Stomp {
                 self.transaction = Some(id);
                 format!("BEGIN\ntransaction:{id}\n\n\0")
             }
+            Action::End { commits } => {
+                let command = if *commits { "COMMIT" } else { "ABORT" };
+                format!("{command}\ntransaction:{}\n\n\0", self.transaction.take().unwrap())
+            }
             Action::Bomb(to) => {
                 format!("{}amq-msg-type:stream\n\n[{}0]\0", self.start_send(to), "0,".repeat(500_000))
             }
