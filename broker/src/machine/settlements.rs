@@ -88,6 +88,8 @@ pub(crate) struct Rollback {
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,
+    /// The queues that the rollback has moved on from. If `acks` is not sorted, it may come back to them.
+    pub(crate) earlier_queues: BTreeSet<QueueKey>,
     pub(crate) was_in_doubt: bool,
     pub(crate) cause: Cause,
     /// The commit or prepare request that caused the rollback, and its error.
@@ -205,6 +207,17 @@ impl Settlements {
         let mut settlements = self.by_owner.iter();
         let found = settlements.rfind(|(_, it)| it.names.as_ref().is_some_and(|it| it.overlap(names)));
         found.map(|(owner, _)| *owner)
+    }
+
+    /// Returns the connection whose work must advance for `owner` to make progress. That is `owner` itself, unless it
+    /// follows an earlier connection.
+    pub(crate) fn blocker(&self, mut owner: ConnectionKey) -> ConnectionKey {
+        while let Some(Task::Follow(earlier)) = self.by_owner.get(&owner).and_then(|it| it.tasks.front())
+            && self.contains(*earlier)
+        {
+            owner = *earlier;
+        }
+        owner
     }
 
     /// Stops dispatch from `queue` while the tasks of `owner` return messages to it, so that later messages do not

@@ -108,6 +108,20 @@ fn client_that_reconnects_waits_for_its_earlier_connection() {
     assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
 }
 
+#[test]
+fn client_that_reconnects_and_pipelines_is_slowed_down_instead_of_closed() {
+    let (mut harness, consumer, _) = start();
+    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.step(Input::Disconnected { connection: consumer.connection });
+    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
+    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
+    let requests: Vec<_> = (0..2 * COUNT).map(|_| harness.submit(connection, Command::WatchEvents)).collect();
+    harness.finish_postponed();
+    for request in requests {
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+}
+
 /// Begins transaction 1, and acknowledges all deliveries in it.
 fn acknowledge_in_transaction(harness: &mut Harness, consumer: Consumer) {
     harness.begin(consumer.connection, 1);
@@ -129,6 +143,29 @@ fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
     finish_in_slices(&mut harness, failed_deliveries);
     assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
+}
+
+#[test]
+fn rollback_that_is_too_large_to_sort_keeps_the_order_of_each_queue() {
+    const LARGE: u64 = 2 * COUNT;
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect(), harness.connect());
+    (1..=LARGE).for_each(|n| _ = harness.send(other, message(&queue("q"), n)));
+    (1..=2).for_each(|n| _ = harness.send(other, message(&queue("small"), LARGE + n)));
+    let large = unlimited_consumer(&mut harness, connection);
+    let small = harness.consumer(connection, &queue("small"), window(9));
+    harness.begin(connection, 1);
+    harness.ack_in(small, 1, 1, 1);
+    let ack = acknowledge(large, 1, LARGE, AckKind::Standard, Some(TransactionId::Local(1)));
+    harness.submit(connection, ack);
+    harness.finish_postponed();
+    harness.ack_in(small, 1, 2, 2);
+    harness.close(small, 2);
+    let successor = harness.consumer(other, &queue("small"), window(9));
+    harness.submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
+    harness.send(other, message(&queue("small"), LARGE + 3));
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(successor)), [LARGE + 1, LARGE + 2, LARGE + 3]);
 }
 
 #[test]

@@ -52,6 +52,9 @@ impl Machine {
             && let Some(next) = rollback.acks.as_slice().first()
         {
             self.settlements.pause(owner, next.at.queue);
+            for queue in &rollback.earlier_queues {
+                self.settlements.pause(owner, *queue);
+            }
         }
     }
 
@@ -136,7 +139,8 @@ impl Machine {
         }
         settlement.inputs.push_back(input);
         if waiting >= THROTTLE_INPUTS {
-            self.resume_settlement(owner);
+            let blocker = self.settlements.blocker(owner);
+            self.resume_settlement(blocker);
         }
         None
     }
