@@ -122,6 +122,10 @@ impl Log {
         self.0.contents.lock().bytes
     }
 
+    pub(crate) fn entry_count(&self) -> u64 {
+        self.0.contents.lock().slots.len() as u64
+    }
+
     /// Returns the index of the oldest entry that fits in the last `bytes` of the log.
     pub(crate) fn first_index_within(&self, bytes: u64) -> Option<u64> {
         let (contents, mut total) = (self.0.contents.lock(), 0);
