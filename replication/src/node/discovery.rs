@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -28,7 +29,7 @@ pub(super) async fn find_cluster(
     if let Some(cluster) = state.cluster {
         let reports = poll(context, members).await;
         let cluster = follow_new_founder(storage, &reports).await?.unwrap_or(cluster);
-        check_cluster(context, &cluster, &reports)?;
+        check_cluster(&context.journal.directory, &cluster, id_if_empty(storage), &reports)?;
         check_entries(storage, &reports).await?;
         return Ok((cluster, false));
     }
@@ -132,7 +133,7 @@ pub(super) async fn watch_peers(
             *running.cluster.lock() = cluster;
         }
         let cluster = running.cluster();
-        check_cluster(context, &cluster, &reports)?;
+        check_cluster(&context.journal.directory, &cluster, id_if_empty(&running.storage), &reports)?;
         check_entries(&running.storage, &reports).await?;
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
@@ -162,15 +163,27 @@ fn other_address(options: &Options, status: &ClusterStatus) -> Option<String> {
     other.map(|it| it.address.clone())
 }
 
-/// Fails if the other members show that `cluster` is not theirs.
-fn check_cluster(context: &Context, cluster: &Lineage, reports: &[(Member, Report)]) -> Result<(), Error> {
-    let (directory, mut foreign, mut has_ally) = (context.journal.directory.clone(), None, false);
+/// Returns this node's id, unless the node has the data of a cluster.
+fn id_if_empty(storage: &Storage) -> Option<NodeId> {
+    if storage.has_cluster_data() { None } else { Some(storage.log.state().id) }
+}
+
+/// Fails if the other members show that `cluster` is not theirs. `empty_id` is the result of [`id_if_empty`].
+fn check_cluster(
+    directory: &Path,
+    cluster: &Lineage,
+    empty_id: Option<NodeId>,
+    reports: &[(Member, Report)],
+) -> Result<(), Error> {
+    let (directory, mut foreign, mut has_ally) = (directory.to_owned(), None, false);
     for (member, report) in reports {
         match &report.cluster {
             Some(other) if other.supersedes(cluster) => {
                 return Err(Error::Superseded { directory, member: member.name.clone() });
             }
             Some(other) if other.id == cluster.id => has_ally = true,
+            // The node follows this new founder as soon as the snapshot of the lost one has timed out.
+            Some(_) if empty_id.is_some_and(|id| report.ids.contains(&id)) => {}
             Some(other) if report.leader.is_some() && !cluster.supersedes(other) => foreign = Some(member),
             _ => {}
         }
@@ -219,6 +232,29 @@ async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
 mod tests {
     use super::*;
     use crate::status::{MemberStatus, Role};
+
+    #[test]
+    fn member_without_data_is_no_stranger_to_a_new_founder_that_has_counted_it_in() {
+        let [old, new] = [1, 2].map(|id| Lineage { id, predecessors: Vec::new() });
+        let founder: Member = "a=127.0.0.1:1".parse().unwrap();
+        let report = Report {
+            id: 10,
+            cluster: Some(new),
+            has_data: false,
+            has_cluster_data: true,
+            is_running: true,
+            ids: vec![10, 11],
+            acknowledged: BTreeMap::new(),
+            leader: Some(founder.clone()),
+            status: ClusterStatus::default(),
+        };
+        let reports = [(founder, report)];
+        assert_eq!(check_cluster(Path::new("/data"), &old, Some(11), &reports), Ok(()));
+        for empty_id in [None, Some(12)] {
+            let result = check_cluster(Path::new("/data"), &old, empty_id, &reports);
+            assert!(matches!(result, Err(Error::ForeignData { .. })), "{empty_id:?}: {result:?}");
+        }
+    }
 
     #[test]
     fn member_notices_that_its_name_has_moved_to_another_address() {
