@@ -113,7 +113,8 @@ impl Peer {
         let bytes = outgoing.bytes();
         tracing::info!("sending a snapshot of {bytes} bytes to member `{}`", self.member.name);
         while let Some(chunk) = outgoing.next_chunk().await? {
-            self.call::<()>(RaftRequest::SnapshotChunk(chunk), SNAPSHOT_STEP_TIMEOUT).await?;
+            let patience = chunk_timeout(machine, self.peers.timeout);
+            self.call::<()>(RaftRequest::SnapshotChunk(chunk), patience).await?;
         }
         drop(outgoing);
         match self
@@ -127,6 +128,15 @@ impl Peer {
                 Err(io::Error::other(reason))
             }
         }
+    }
+}
+
+/// Returns the time that a member gets for one chunk. The journal frees no space during a snapshot, so while a full
+/// store blocks sends, the member gets only `request_timeout`.
+fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
+    match machine.options().store_limit {
+        Some(limit) if machine.journal().used_bytes() >= limit => request_timeout.min(SNAPSHOT_STEP_TIMEOUT),
+        _ => SNAPSHOT_STEP_TIMEOUT,
     }
 }
 
@@ -191,5 +201,29 @@ impl RaftNetworkV2<Types> for Peer {
         // Closing the connection discards a partial copy.
         self.idle = None;
         sent.map_err(|error| self.unreachable(&error).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_broker::fs::SimFileSystem;
+    use corriere_broker::journal::JournalOptions;
+
+    use super::*;
+    use crate::error::Failure;
+    use crate::storage::Storage;
+
+    #[tokio::test]
+    async fn stalled_snapshot_is_abandoned_sooner_while_the_store_is_full() {
+        let short = Duration::from_secs(4);
+        for (limit, expected) in
+            [(None, SNAPSHOT_STEP_TIMEOUT), (Some(1 << 30), SNAPSHOT_STEP_TIMEOUT), (Some(0), short)]
+        {
+            let mut options = JournalOptions::new("/data");
+            (options.max_file_length, options.store_limit) = (64 << 10, limit);
+            let storage =
+                Storage::open(Arc::new(SimFileSystem::new()), options, &Failure::default()).await.unwrap();
+            assert_eq!(chunk_timeout(&storage.machine, short), expected, "{limit:?}");
+        }
     }
 }
