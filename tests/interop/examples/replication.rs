@@ -1,12 +1,24 @@
-//! Tests that the order pipeline survives when the leader of a replicated cluster is killed and loses its disk.
+//! Tests that the order pipeline survives when the leader of a replicated cluster loses its disk, hangs or stops.
 
 use std::collections::BTreeSet;
 
 use corriere_tests::{free_port, java};
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::examples::distributed::DistributedRun;
 use crate::examples::program::Program;
+
+/// What happens to the leader.
+#[derive(Clone, Copy)]
+enum Fault {
+    /// It is killed, and restarted without its directory.
+    Wipe,
+    /// It is suspended until another member leads.
+    Pause,
+    /// It hands over on SIGTERM, and is restarted.
+    Terminate,
+}
 
 /// Three members. Each has its data in the temporary directory of its process.
 struct Cluster {
@@ -23,12 +35,13 @@ impl Cluster {
         }
         let ports = Vec::from_iter(ports).chunks(2).map(|pair| [pair[0], pair[1]]).collect();
         let mut cluster = Self { members: Vec::new(), ports };
-        cluster.members = (0..3).map(|index| cluster.start_member(index)).collect();
+        cluster.members =
+            (0..3).map(|index| cluster.start_member(index, tempfile::tempdir().unwrap())).collect();
         cluster.wait_for_leader();
         cluster
     }
 
-    fn start_member(&self, index: usize) -> Program {
+    fn start_member(&self, index: usize, directory: TempDir) -> Program {
         let members = self
             .ports
             .iter()
@@ -37,7 +50,7 @@ impl Cluster {
         let own = [format!("--node={index}"), format!("--listen=tcp://127.0.0.1:{}", self.ports[index][1])];
         let arguments = ["broker", "--admin=off"].map(str::to_owned).into_iter().chain(own).chain(members);
         let environment = [("CORRIERE__BROKER__REPLICATION__ELECTION_TIMEOUT", "2s")];
-        Program::start_with(tempfile::tempdir().unwrap(), "corriere", arguments, &environment)
+        Program::start_with(directory, "corriere", arguments, &environment)
     }
 
     fn url(&self) -> String {
@@ -45,43 +58,75 @@ impl Cluster {
         format!("failover:({})?maxReconnectDelay=50", urls.join(","))
     }
 
-    /// Waits until the other two members are followers with data, and returns the leader.
-    fn wait_for_leader(&mut self) -> usize {
-        let addresses = self.ports.iter().map(|[port, _]| format!("--address=127.0.0.1:{port}"));
+    /// Asks the members `asked` for the status until `find` returns a member's index.
+    fn wait_for_status(&mut self, asked: &[usize], find: impl Fn(&[Value]) -> Option<usize>) -> usize {
+        let addresses = asked.iter().map(|index| format!("--address=127.0.0.1:{}", self.ports[*index][0]));
         let arguments: Vec<_> =
             ["cluster", "--json"].map(str::to_owned).into_iter().chain(addresses).collect();
-        let mut leader = None;
-        self.members[0].wait_until(|_| {
+        let mut found = None;
+        self.members[asked[0]].wait_until(|_| {
             let output = Program::start("corriere", &arguments).wait();
             let status: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
             let members = status["members"].as_array().cloned().unwrap_or_default();
-            leader = members.iter().position(|it| it["role"] == "leader");
-            let is_voter = |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
-            leader.is_some() && members.len() == 3 && members.iter().all(is_voter)
+            found = find(&members);
+            found.is_some()
         });
-        leader.unwrap()
+        found.unwrap()
     }
 
-    fn process_orders(&mut self, repeat: usize, kills: usize) {
-        let mut run = DistributedRun::start(&self.url(), repeat);
-        for kill in 1..=kills {
-            run.wait_for_emails(run.expected_emails() * kill / (kills + 2));
-            let leader = self.wait_for_leader();
-            drop(self.members.remove(leader).kill());
-            self.members.insert(leader, self.start_member(leader));
+    /// Waits until the other two members are followers with data, and returns the leader.
+    fn wait_for_leader(&mut self) -> usize {
+        self.wait_for_status(&[0, 1, 2], |members| {
+            let is_voter = |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
+            if members.len() == 3 && members.iter().all(is_voter) { leader_among(members) } else { None }
+        })
+    }
+
+    fn inject(&mut self, fault: Fault) {
+        let leader = self.wait_for_leader();
+        match fault {
+            Fault::Wipe => {
+                drop(self.members.remove(leader).kill());
+                self.members.insert(leader, self.start_member(leader, tempfile::tempdir().unwrap()));
+            }
+            Fault::Pause => {
+                self.members[leader].signal("STOP");
+                let others = [(leader + 1) % 3, (leader + 2) % 3];
+                self.wait_for_status(&others, |members| leader_among(members).filter(|it| *it != leader));
+                self.members[leader].signal("CONT");
+            }
+            Fault::Terminate => {
+                self.members[leader].signal("TERM");
+                let output = self.members.remove(leader).wait();
+                assert_eq!(output.code, Some(0), "{output:?}");
+                self.members.insert(leader, self.start_member(leader, output.directory));
+            }
+        }
+    }
+
+    fn process_orders(&mut self, faults: &[Fault]) {
+        let mut run = DistributedRun::start(&self.url(), 1);
+        for (index, fault) in faults.iter().enumerate() {
+            run.wait_for_emails(run.expected_emails() * (index + 1) / (faults.len() + 2));
+            self.inject(*fault);
         }
         run.finish();
     }
 }
 
+/// Returns the leader's index, which is also its name.
+fn leader_among(members: &[Value]) -> Option<usize> {
+    members.iter().find(|it| it["role"] == "leader")?["name"].as_str()?.parse().ok()
+}
+
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-fn rust_and_java_clients_lose_nothing_when_the_leader_is_killed_and_its_directory_is_deleted() {
+fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated() {
     let mut cluster = Cluster::start();
     let mut java =
         Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("FailoverLoad", &[cluster.url()]));
     java.wait_for_line("started");
-    cluster.process_orders(1, 2);
+    cluster.process_orders(&[Fault::Wipe, Fault::Wipe, Fault::Pause, Fault::Terminate]);
     let output = java.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
 }
