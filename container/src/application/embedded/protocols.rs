@@ -1,5 +1,7 @@
 //! The wire protocols that the embedded broker offers in this build.
 
+use std::time::Duration;
+
 use corriere_net::Protocols;
 use corriere_openwire::acceptor::{AcceptorOptions, OpenWire};
 use corriere_openwire::negotiation::WireFormatOptions;
@@ -8,15 +10,16 @@ use crate::config::EmbeddedBrokerConfig;
 
 /// Adds the defaults that depend on the store to a configured listen URL.
 ///
-/// A standby can replace a frozen master after one database lease, but clients leave that master only when its
-/// silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
+/// A standby or another member can replace a frozen master within seconds, but clients leave that master only when
+/// its silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
 pub(super) fn listen_url(configured: &str, table: &EmbeddedBrokerConfig) -> String {
     let mut url = configured.to_owned();
     let offers_openwire = matches!(url.split([':', '+']).next(), Some("tcp" | "ssl" | "nio" | "auto"));
-    if !offers_openwire || !table.standby || table.store.url.is_none() {
+    if !offers_openwire {
         return url;
     }
-    let (lease, default) = (table.store.lease_duration, WireFormatOptions::default());
+    let Some(lease) = frozen_master_timeout(table) else { return url };
+    let default = WireFormatOptions::default();
     for (option, value) in [
         ("wireFormat.maxInactivityDuration=", default.maximum_inactivity.unwrap_or(lease).min(lease / 2)),
         ("wireFormat.maxInactivityDurationInitalDelay=", default.initial_delay.min(lease)),
@@ -27,6 +30,18 @@ pub(super) fn listen_url(configured: &str, table: &EmbeddedBrokerConfig) -> Stri
         }
     }
     url
+}
+
+/// Returns how long clients should wait for a frozen master, or `None` if no other broker can replace it.
+fn frozen_master_timeout(table: &EmbeddedBrokerConfig) -> Option<Duration> {
+    if let Some(replication) = &table.replication {
+        // An election is faster than the pauses that a client's garbage collector can cause.
+        Some(replication.value.election_timeout.saturating_mul(4).max(Duration::from_secs(10)))
+    } else if table.standby && table.store.url.is_some() {
+        Some(table.store.lease_duration)
+    } else {
+        None
+    }
 }
 
 pub(super) fn enabled() -> Protocols {

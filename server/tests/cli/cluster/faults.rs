@@ -131,6 +131,8 @@ fn inject(members: &mut Members, clients: &mut Clients, archived: Id, fault: Fau
         }
         Fault::RemoveAndAdd => {
             let name = NAMES[victim];
+            // The certificate of a removed member cannot change the cluster.
+            members.operator = others[0];
             // The leader cannot be removed, and an election can interrupt either request.
             wait_until("the victim is removed", || {
                 members.operate(&format!("transfer {}", NAMES[others[0]]));

@@ -34,6 +34,8 @@ pub(super) struct Members {
     /// The members' machines. Without them, the members use the loopback interface and no TLS.
     pub(super) namespaces: Option<Namespaces>,
     pub(super) directory: TempDir,
+    /// The member whose certificate the operator uses.
+    pub(super) operator: usize,
 }
 
 pub(super) struct Ports {
@@ -52,7 +54,8 @@ impl Members {
             management: free_port(),
         };
         let (processes, ports) = ((0..count).map(|_| None).collect(), (0..count).map(ports).collect());
-        let members = Self { processes, ports, namespaces, directory: tempfile::tempdir().unwrap() };
+        let members =
+            Self { processes, ports, namespaces, directory: tempfile::tempdir().unwrap(), operator: 0 };
         let write = |name: &str, text: &str| fs::write(members.directory.path().join(name), text).unwrap();
         write("broker.toml", CONFIG);
         let mut params = CertificateParams::default();
@@ -175,7 +178,7 @@ impl Members {
         let mut command = corriere(self.directory.path(), &format!("cluster {arguments}"));
         command.args((0..self.ports.len()).map(|index| format!("--address={}", self.address(index))));
         if self.namespaces.is_some() {
-            command.args(["--cluster-ca=ca.pem", "--cluster-cert=a.pem"]);
+            command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={}.pem", NAMES[self.operator])]);
         }
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
