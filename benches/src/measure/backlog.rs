@@ -2,18 +2,22 @@
 //! messages.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use corriere::core::{AcknowledgeMode, Consumer, DeliveryMode, Destination, Message, SendOptions};
 use serde_json::{Value, json};
+use tokio::task::JoinHandle;
 
-use super::broker::{BenchBroker, NAME, queue};
+use super::broker::{BenchBroker, NAME, connect, queue};
 use crate::process::memory_mib;
 
 const PAYLOAD_BYTES: usize = 128;
 const DURATION: Duration = Duration::from_secs(3);
 const BATCH: u32 = 1_000;
+const PROBE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Sends `batches` transactions of `BATCH` messages each. Sets the `wanted` property of every message to the
 /// given value.
@@ -137,4 +141,80 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
     let rate = f64::from(count) / start.elapsed().as_secs_f64();
     running.stop().await?;
     Ok(json!({ "msgs_per_s": rate.round() }))
+}
+
+/// Measures the longest round trip of a bystander while another connection commits 250,000 persistent messages, and
+/// while that connection receives a million messages without acknowledging them and then closes.
+pub(super) async fn bystander(directory: &Path) -> Result<Value> {
+    const COMMITTED: u32 = 250_000;
+    const ABANDONED: u32 = 1_000_000;
+    let running = BenchBroker::start(directory).await?;
+    let (connection, queue) = (connect().await?, queue()?);
+    let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+    let message = Message::text("x".repeat(PAYLOAD_BYTES));
+    for _ in 0..COMMITTED {
+        session.send(&queue, &message, &SendOptions::default()).await?;
+    }
+    let probe = Probe::start(&running).await?;
+    session.commit().await?;
+    let commit_ms = probe.finish().await?;
+
+    send(&running, (ABANDONED - COMMITTED) / BATCH, false).await?;
+    let probe = Probe::start(&running).await?;
+    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    let consumer = session.create_consumer_with_prefetch(&queue, ABANDONED).await?;
+    for _ in 0..ABANDONED {
+        if consumer.receive().await?.is_none() {
+            bail!("the consumer was closed");
+        }
+    }
+    let receive_ms = probe.finish().await?;
+    let probe = Probe::start(&running).await?;
+    connection.close().await?;
+    let close_ms = probe.finish().await?;
+    running.stop().await?;
+    Ok(json!({
+        "commit_ms": commit_ms,
+        "receive_ms": receive_ms,
+        "close_ms": close_ms,
+        "longest_ms": commit_ms.max(receive_ms).max(close_ms),
+    }))
+}
+
+/// A task that sends itself a non-persistent message every millisecond.
+struct Probe {
+    is_finished: Arc<AtomicBool>,
+    task: JoinHandle<Result<Duration>>,
+}
+
+impl Probe {
+    async fn start(running: &BenchBroker) -> Result<Self> {
+        let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
+        let queue = Destination::queue("bystander")?;
+        let consumer = session.create_consumer(&queue).await?;
+        let options =
+            SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
+        let is_finished = Arc::new(AtomicBool::new(false));
+        let must_stop = Arc::clone(&is_finished);
+        let task = tokio::spawn(async move {
+            let (message, mut longest) = (Message::text("ping"), Duration::ZERO);
+            while !must_stop.load(Ordering::Relaxed) {
+                // The pause counts too, because the broker's work can keep this task from waking.
+                let start = Instant::now();
+                tokio::time::sleep(PROBE_PAUSE).await;
+                session.send(&queue, &message, &options).await?;
+                consumer.receive().await?;
+                longest = longest.max(start.elapsed().saturating_sub(PROBE_PAUSE));
+            }
+            session.close().await?;
+            anyhow::Ok(longest)
+        });
+        Ok(Self { is_finished, task })
+    }
+
+    /// Returns the longest round trip in milliseconds.
+    async fn finish(self) -> Result<f64> {
+        self.is_finished.store(true, Ordering::Relaxed);
+        Ok(self.task.await??.as_secs_f64() * 1e3)
+    }
 }

@@ -16,6 +16,13 @@ pub(super) fn queue() -> Result<Destination> {
     Ok(Destination::queue("bench")?)
 }
 
+/// Opens and starts a connection to the running [`BenchBroker`].
+pub(super) async fn connect() -> Result<Connection> {
+    let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?.create_connection().await?;
+    connection.start()?;
+    Ok(connection)
+}
+
 /// A persistent broker with default settings, and a `vm:` connection to it.
 #[derive(Debug)]
 pub(super) struct BenchBroker {
@@ -31,9 +38,7 @@ impl BenchBroker {
     pub(super) async fn start_with_clock(directory: &Path, clock: Clock) -> Result<Self> {
         let store = JournalStore::open(Arc::new(Disk), JournalOptions::new(directory.join(NAME)))?;
         let broker = Broker::start(NAME, BrokerConfig::default(), Arc::new(store), clock)?;
-        let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?.create_connection().await?;
-        connection.start()?;
-        Ok(Self { broker, connection })
+        Ok(Self { broker, connection: connect().await? })
     }
 
     pub(super) fn broker(&self) -> &Broker {

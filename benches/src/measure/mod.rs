@@ -87,6 +87,8 @@ pub(crate) enum Workload {
     QueueBesideFull,
     /// Measure the throughput of one queue while the journal is being compacted.
     QueueDuringCompaction,
+    /// Measure a bystander's longest round trip during a huge commit, and while a million messages are abandoned.
+    Bystander,
     /// Measure the startup time of an application with many listeners and beans.
     Start,
     /// Run the `order_pipeline` example.
@@ -139,6 +141,7 @@ impl Workload {
             Self::QueueAlone => backlog::isolation(directory, false).await,
             Self::QueueBesideFull => backlog::isolation(directory, true).await,
             Self::QueueDuringCompaction => backlog::compaction(directory).await,
+            Self::Bystander => backlog::bystander(directory).await,
             Self::Start => start::measure().await,
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
             Self::Idle { server } => server::idle(server, directory).await,
