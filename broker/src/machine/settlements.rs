@@ -15,6 +15,7 @@ use std::vec::IntoIter;
 use corriere_core::ConnectionId;
 use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
 
+use super::admission::DuplicateKey;
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
@@ -74,6 +75,7 @@ pub(crate) struct UnwrittenDecision {
 #[derive(Debug)]
 pub(crate) struct Commit {
     pub(crate) key: TransactionKey,
+    pub(crate) duplicate_ids: IntoIter<DuplicateKey>,
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,
@@ -85,6 +87,7 @@ pub(crate) struct Commit {
 #[derive(Debug)]
 pub(crate) struct Rollback {
     pub(crate) key: TransactionKey,
+    pub(crate) duplicate_ids: IntoIter<DuplicateKey>,
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,

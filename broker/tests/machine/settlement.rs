@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_broker::store::StoreOperation;
-use corriere_core::provider::{AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::provider::{
+    AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError,
+};
 use corriere_core::{ConnectionId, SessionId, TransactionId};
 
 use super::harness::*;
@@ -210,4 +213,30 @@ fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
     harness.finish_postponed();
     assert!(matches!(harness.operations[..], [StoreOperation::Commit(_)]));
     assert!(harness.pending(&queue("q")).into_iter().eq(1..=2 * COUNT));
+}
+
+#[test]
+fn duplicate_ids_of_a_large_transaction_are_settled_in_slices() {
+    let with_id = |sequence: u64, id: u64| {
+        let mut message = non_persistent(&queue("q"), sequence);
+        message.properties_mut_unchecked().set_unchecked(DUPLICATE_ID, id.to_string().as_str().into());
+        message
+    };
+    for is_committed in [true, false] {
+        let mut harness = Harness::new();
+        let (connection, other) = (harness.connect(), harness.connect());
+        harness.begin(connection, 1);
+        (1..=COUNT).for_each(|n| _ = harness.send_in(connection, 1, with_id(n, n)));
+        if is_committed {
+            harness.commit(connection, 1);
+        } else {
+            harness
+                .submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
+        }
+        let early = harness.call(other, send(with_id(COUNT + 1, MAX_PER_STEP), None));
+        assert!(matches!(early, Err(ProviderError::InDoubt { .. })), "{early:?}");
+        harness.finish_postponed();
+        harness.call_ok(other, send(with_id(COUNT + 2, COUNT), None));
+        assert_eq!(harness.stats(&queue("q")).pending, if is_committed { COUNT } else { 1 });
+    }
 }

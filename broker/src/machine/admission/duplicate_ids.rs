@@ -103,7 +103,8 @@ type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateIds {
     accepted: BTreeMap<Scope, History>,
-    claims: BTreeMap<DuplicateKey, (Claim, Option<StoredId>)>,
+    /// Each claim has the id of its record, and its index in `by_transaction` if a transaction made it.
+    claims: BTreeMap<DuplicateKey, (Claim, Option<StoredId>, usize)>,
     by_transaction: BTreeMap<TransactionKey, Vec<DuplicateKey>>,
 }
 
@@ -117,14 +118,23 @@ impl DuplicateIds {
     }
 
     pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
-        self.claims.get(key).map(|(claim, _)| claim)
+        self.claims.get(key).map(|(claim, ..)| claim)
+    }
+
+    /// Returns whether the transaction that claimed `key` has ended. A new transaction may already have its id.
+    pub(crate) fn is_being_settled(&self, key: &DuplicateKey) -> bool {
+        let Some((Claim::Transaction(transaction), _, index)) = self.claims.get(key) else { return false };
+        self.by_transaction.get(transaction).and_then(|keys| keys.get(*index)) != Some(key)
     }
 
     pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, record: Option<StoredId>) {
+        let mut index = 0;
         if let Claim::Transaction(transaction) = &claim {
-            self.by_transaction.entry(transaction.clone()).or_default().push(key.clone());
+            let keys = self.by_transaction.entry(transaction.clone()).or_default();
+            index = keys.len();
+            keys.push(key.clone());
         }
-        self.claims.insert(key, (claim, record));
+        self.claims.insert(key, (claim, record, index));
     }
 
     /// Releases the duplicate id `key`, which a pending send or transaction had claimed. Returns the id of

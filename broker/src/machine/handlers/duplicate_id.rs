@@ -13,7 +13,7 @@ use corriere_core::{DiscardReason, Message, Timestamp};
 use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{TransactionKey, transaction_key};
+use crate::machine::ids::transaction_key;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::producers::send_id;
@@ -36,7 +36,7 @@ impl Machine {
             None if !self.duplicate_ids.accepted_at(&key).is_some_and(is_recent) => return false,
             Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
             // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
-            Some(claim) if Some(claim) != own.as_ref() => {
+            Some(claim) if Some(claim) != own.as_ref() || self.duplicate_ids.is_being_settled(&key) => {
                 let message_id =
                     send.message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
                 self.reject_send(request, send, &ProviderError::InDoubt { message_id });
@@ -93,12 +93,6 @@ impl Machine {
         let record = self.duplicate_ids.release(&key);
         if is_accepted {
             self.remember_duplicate_id(key, self.context.now(), record);
-        }
-    }
-
-    pub(super) fn settle_duplicate_ids(&mut self, transaction: &TransactionKey, is_committed: bool) {
-        for key in self.duplicate_ids.take_keys_of(transaction) {
-            self.settle_duplicate_id(key, is_committed);
         }
     }
 

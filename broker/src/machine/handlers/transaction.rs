@@ -138,12 +138,12 @@ impl Machine {
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
         let Some(transaction) = self.transactions.remove(key).expected() else { return };
-        self.settle_duplicate_ids(key, true);
         let owner = if transaction.may_store_sends() { STORE } else { key.0 };
         let participants = transaction.participants().collect();
         let work = transaction.into_work();
         let commit = Commit {
             key: key.clone(),
+            duplicate_ids: self.duplicate_ids.take_keys_of(key).into_iter(),
             participants,
             sends: work.sends.into_vec().into_iter(),
             acks: work.acks.into_iter(),
@@ -158,11 +158,14 @@ impl Machine {
     /// Removes the messages that a committed transaction has acknowledged, and enqueues its sends. Returns what is left
     /// when the budget is spent.
     pub(super) fn continue_commit(&mut self, mut commit: Commit) -> Option<Commit> {
-        while commit.acks.len() + commit.sends.len() > 0 {
+        while commit.duplicate_ids.len() + commit.acks.len() + commit.sends.len() > 0 {
             if self.context.budget().is_spent_for_settlement() {
                 return Some(commit);
             }
-            if let Some(ack) = commit.acks.next() {
+            if let Some(id) = commit.duplicate_ids.next() {
+                self.context.budget().charge_settlement(SETTLE_COST);
+                self.settle_duplicate_id(id, true);
+            } else if let Some(ack) = commit.acks.next() {
                 self.context.budget().charge_settlement(SETTLE_COST);
                 self.commit_ack(ack);
             } else if let Some(UncommittedSend { routed, id, is_bound, .. }) = commit.sends.next() {
@@ -308,7 +311,6 @@ impl Machine {
         rejected: Option<RequestId>,
     ) {
         let Some(transaction) = self.transactions.remove(key).expected() else { return };
-        self.settle_duplicate_ids(key, false);
         for &number in transaction.blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }
@@ -324,6 +326,7 @@ impl Machine {
         }
         let rollback = Rollback {
             key: key.clone(),
+            duplicate_ids: self.duplicate_ids.take_keys_of(key).into_iter(),
             participants,
             sends: work.sends.into_vec().into_iter(),
             acks: work.acks.into_iter(),
@@ -340,11 +343,14 @@ impl Machine {
     /// Releases the sends of a rolled-back transaction and undoes its acknowledgements. Returns what is left when the
     /// budget is spent.
     pub(super) fn continue_rollback(&mut self, mut rollback: Rollback) -> Option<Rollback> {
-        while rollback.sends.len() + rollback.acks.len() > 0 {
+        while rollback.duplicate_ids.len() + rollback.sends.len() + rollback.acks.len() > 0 {
             if self.context.budget().is_spent_for_settlement() {
                 return Some(rollback);
             }
-            if let Some(UncommittedSend { routed, id, .. }) = rollback.sends.next() {
+            if let Some(id) = rollback.duplicate_ids.next() {
+                self.context.budget().charge_settlement(SETTLE_COST);
+                self.settle_duplicate_id(id, false);
+            } else if let Some(UncommittedSend { routed, id, .. }) = rollback.sends.next() {
                 self.context.budget().charge_settlement(settlement_cost(&routed));
                 // Clear the message's in-doubt flag only if this transaction set it. Another transaction may have
                 // sent the same message.
