@@ -40,6 +40,8 @@ pub(crate) enum Timer {
     ResumeAdmission,
     /// Resumes the search for blocked sends that must wait for the store since it became full.
     ResumeStoreFull,
+    /// Resumes releasing the blocked sends that no longer have to wait for the store.
+    ResumeStoreSpace,
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
-    AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError,
+    AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
 };
-use corriere_core::{ConnectionId, SessionId, TransactionId};
+use corriere_core::{ConnectionId, ProducerId, SessionId, TransactionId};
 
 use super::harness::*;
 
@@ -239,4 +239,34 @@ fn duplicate_ids_of_a_large_transaction_are_settled_in_slices() {
         harness.call_ok(other, send(with_id(COUNT + 2, COUNT), None));
         assert_eq!(harness.stats(&queue("q")).pending, if is_committed { COUNT } else { 1 });
     }
+}
+
+/// Returns a connection with transaction 1, and its [`COUNT`] sends that wait for a full store.
+fn start_with_blocked_sends(transaction: Option<&TransactionId>) -> (Harness, ConnectionKey, Vec<RequestId>) {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.begin(connection, 1);
+    harness.step(Input::StoreFull { reason: "all segments are in use".into() });
+    let sends = (1..=COUNT)
+        .map(|n| harness.submit(connection, send(message(&queue("q"), n), transaction.cloned())))
+        .collect();
+    (harness, connection, sends)
+}
+
+#[test]
+fn store_that_has_space_again_releases_its_blocked_sends_in_slices_and_in_order() {
+    let (mut harness, connection, sends) = start_with_blocked_sends(None);
+    harness.step(Input::StoreSpaceAvailable);
+    // A send that is still waiting for the store when its time is up reports that.
+    let late = SendMessage {
+        producer: ProducerId(1),
+        message: non_persistent(&queue("q"), COUNT + 1).into(),
+        transaction: None,
+        timeout: Some(Duration::ZERO),
+    };
+    let late = harness.call(connection, Command::Send(late));
+    assert!(matches!(late, Err(ProviderError::StoreFull { .. })), "one step released all sends: {late:?}");
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| harness.outcome(*it) == Some(&Ok(Confirmation::Done))));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT));
 }

@@ -111,11 +111,18 @@ impl Machine {
 
     /// Admits blocked sends in order while the store and memory have space.
     pub(super) fn admit_blocked_sends(&mut self) {
+        if self.timers.is_postponed(Timer::ResumeStoreSpace) {
+            return;
+        }
         loop {
             while let Some(blocked) = self.pop_memory_waiter() {
                 self.admit(blocked);
             }
+            if self.context.budget().is_spent() && self.admission.next_store_waiter().is_some() {
+                return self.timers.postpone(Timer::ResumeStoreSpace);
+            }
             let Some(blocked) = self.admission.pop_store_waiter() else { return };
+            self.charge_store_check(&blocked.send.message);
             if self.find_original(blocked.request.connection, &blocked.send.message).is_some() {
                 self.admit(blocked);
             } else {
@@ -225,7 +232,11 @@ impl Machine {
         let waited = self.context.now().since(blocked.request.arrived_at);
         let error = match (resource, self.reached_limit(&blocked.demand, true)) {
             (Resource::Store, _) => {
-                let reason = self.admission.store_full_reason().unwrap_or_default().to_owned();
+                let reason = self
+                    .admission
+                    .store_full_reason()
+                    .unwrap_or("earlier sends are still waiting")
+                    .to_owned();
                 ProviderError::StoreFull { message_id, destination, waited, reason }
             }
             (Resource::Memory, Some(limit @ Limit::StoreShare(_))) => ProviderError::StoreFull {

@@ -152,7 +152,7 @@ impl Machine {
         }
         match timer {
             // The caller admits blocked sends after every timer.
-            Timer::ResumeAdmission => {}
+            Timer::ResumeAdmission | Timer::ResumeStoreSpace => {}
             Timer::ResumeStoreFull => self.move_memory_waiters(),
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
