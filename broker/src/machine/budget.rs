@@ -23,6 +23,8 @@ pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
 
 /// The cost of visiting a subscription or a dispatch lane, without its selector.
 pub(crate) const VISIT_COST: u64 = 16;
+/// The cost of recording that a delivery has reached the network or the application.
+pub(crate) const MARK_COST: u64 = 64;
 /// The cost of enqueuing, dispatching or freeing a message.
 pub(crate) const MESSAGE_COST: u64 = 128;
 /// The cost of firing a message's timer and changing the message's state.
@@ -49,6 +51,9 @@ pub(crate) struct WorkBudget {
     /// The work of settling messages. It is counted separately, so that it leaves the budget for the dispatch that it
     /// makes possible.
     spent_on_settlement: u64,
+    /// The work of recording the progress of deliveries and releasing their bodies. It is counted separately, so that
+    /// it leaves the budget for settling them.
+    spent_on_marking: u64,
 }
 
 impl WorkBudget {
@@ -75,6 +80,15 @@ impl WorkBudget {
 
     pub(crate) fn is_spent_for_settlement(&self) -> bool {
         self.spent_on_settlement >= STEP_COST
+    }
+
+    pub(crate) fn charge_marking(&mut self, cost: u64) {
+        self.spent_on_marking += cost;
+    }
+
+    /// Returns how many more deliveries this step can mark or release, if each costs `cost`.
+    pub(crate) fn affordable_marks(&self, cost: u64) -> u64 {
+        STEP_COST.saturating_sub(self.spent_on_marking) / cost
     }
 
     pub(crate) fn spent(&self) -> u64 {

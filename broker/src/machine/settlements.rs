@@ -16,6 +16,7 @@ use corriere_core::ConnectionId;
 use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
 
 use super::admission::DuplicateKey;
+use super::clients::Progress;
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
@@ -55,6 +56,12 @@ pub(crate) enum Task {
     Remove(ConsumerKey),
     /// Waits for the settlement of an earlier connection of the same client.
     Follow(ConnectionKey),
+    /// Records the progress of the deliveries up to `number`, for the first waiting command.
+    Mark {
+        key: ConsumerKey,
+        progress: Progress,
+        number: u64,
+    },
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
@@ -107,6 +114,7 @@ impl Task {
             | Self::Recall { key, .. }
             | Self::Unreserve(key)
             | Self::Fail { key, .. }
+            | Self::Mark { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
             Self::Follow(_) | Self::RollBack(_) | Self::Decide(_) | Self::Commit(_) => None,

@@ -30,6 +30,8 @@ pub(crate) enum Timer {
     ResumeDispatch(QueueKey),
     /// Resumes a browser's scan or a consumer's redeliveries after they yielded to other work.
     ResumeConsumer(ConsumerKey),
+    /// Resumes allowing the bodies of a consumer's deliveries to leave memory.
+    ResumeRelease(ConsumerKey),
     /// Continues a connection's unfinished operations, and then the inputs that wait for them.
     ResumeSettlement(ConnectionKey),
     /// Resumes offering a topic's messages to its non-durable subscriptions.

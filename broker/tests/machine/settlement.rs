@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_core::message::DUPLICATE_ID;
@@ -269,4 +270,29 @@ fn store_that_has_space_again_releases_its_blocked_sends_in_slices_and_in_order(
     harness.finish_postponed();
     assert!(sends.iter().all(|it| harness.outcome(*it) == Some(&Ok(Confirmation::Done))));
     assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT));
+}
+
+#[test]
+fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slices() {
+    const MANY: u64 = 4 * COUNT;
+    let config = BrokerConfig { memory_limit: 1 << 30, ..BrokerConfig::default() };
+    let mut harness = Harness::with_paging(config);
+    let connection = harness.connect();
+    let consumer = unlimited_consumer(&mut harness, connection);
+    (1..=MANY).for_each(|n| _ = harness.send(connection, message(&queue("q"), n)));
+    assert_eq!(harness.received(consumer).len() as u64, MANY);
+    let subscription = consumer.subscription;
+    let report = harness.submit(connection, Command::MarkDelivered { subscription, number: MANY });
+    let later = harness.submit(connection, Command::WatchEvents);
+    harness.step(Input::Tick);
+    assert_eq!((harness.outcome(report), harness.outcome(later)), (None, None));
+    harness.step(Input::Tick);
+    assert_eq!(harness.outcome(report), Some(&Ok(Confirmation::Done)));
+    assert!(harness.finish_postponed() >= 2, "one step released most bodies");
+
+    // Only a message that has reached the application counts as failed.
+    harness.operations.clear();
+    harness.step(Input::Disconnected { connection });
+    harness.finish_postponed();
+    assert_eq!(failed_deliveries(&harness), MANY);
 }

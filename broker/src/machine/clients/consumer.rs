@@ -15,12 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corriere_core::provider::{Ack, AckKind, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
+use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, RedeliveryPolicy, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
 use crate::admin::status::ConsumerStatus;
+use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::destinations::Destinations;
 use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
@@ -78,6 +79,8 @@ pub(crate) struct Consumer {
     written_through: u64,
     /// The last delivery whose body may be paged out.
     released_through: u64,
+    /// The delivery that `released_through` must reach, which can take several steps.
+    releasable_through: u64,
     /// Whether a message has been dispatched since the broker last released the bodies of all consumers.
     pub(super) has_new_bodies: bool,
     /// The quota charge of a remote consumer, and the size in bytes on which it is based.
@@ -103,6 +106,13 @@ pub(crate) struct Unacked {
     /// Whether the client reported this particular message as delivered to the application. Unlike a
     /// cumulative report, this does not imply that earlier messages were delivered.
     is_delivered: bool,
+}
+
+/// How far a delivery has got.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress {
+    Written,
+    Delivered,
 }
 
 #[derive(Debug)]
@@ -157,6 +167,7 @@ impl Consumer {
             last_size: 1,
             written_through: 0,
             released_through: 0,
+            releasable_through: 0,
             has_new_bodies: false,
             charge,
         }
@@ -487,18 +498,27 @@ impl Consumer {
         self.epoch = self.epoch.wrapping_add(1);
     }
 
-    /// Marks the messages covered by `ack` as delivered to the application. The ack's kind and range
-    /// determine which messages are covered.
-    pub(crate) fn mark_delivered_by(&mut self, ack: &Ack) {
-        match ack.kind {
-            AckKind::Delivered
-            | AckKind::Standard
-            | AckKind::Poison { .. }
-            | AckKind::Redelivered { .. }
-            | AckKind::Retained => self.mark_delivered_through(ack.last),
-            AckKind::Individual => self.mark_delivered(ack.first, ack.last),
-            _ => {}
+    fn marked_through(&self, progress: Progress) -> u64 {
+        match progress {
+            Progress::Written => self.written_through,
+            Progress::Delivered => self.delivered_through,
         }
+    }
+
+    /// Returns an upper bound of the deliveries that recording `progress` up to `number` would visit.
+    pub(crate) fn unmarked(&self, progress: Progress, number: u64) -> u64 {
+        number.min(self.last_number).saturating_sub(self.marked_through(progress)).min(self.unacked_count())
+    }
+
+    /// Records `progress` for at most `limit` more deliveries up to `number`. Returns whether it has reached `number`.
+    pub(crate) fn mark_some(&mut self, progress: Progress, number: u64, limit: u64) -> bool {
+        let excess = self.unacked.iter_from(self.marked_through(progress) + 1).nth(limit as usize);
+        let last = excess.map_or(number, |(excess, _)| number.min(excess - 1));
+        match progress {
+            Progress::Written => self.mark_written(last),
+            Progress::Delivered => self.mark_delivered_through(last),
+        }
+        last == number
     }
 
     /// Records that the application has received all deliveries up to and including sequence number `number`.
@@ -515,26 +535,39 @@ impl Consumer {
 
     /// Records that all deliveries up to `number` were written to the network.
     pub(crate) fn mark_written(&mut self, number: u64) {
-        let first = self.written_through + 1;
-        self.unacked.update_range(first, number, |written, unacked| {
-            self.written_through = written;
+        let number = number.min(self.last_number);
+        self.unacked.update_range(self.written_through + 1, number, |_, unacked| {
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
         });
+        self.written_through = self.written_through.max(number);
     }
 
-    /// Calls `release` for each unsettled delivery up to `number` that no earlier call has covered.
-    pub(crate) fn release_bodies(&mut self, number: u64, mut release: impl FnMut(EntryKey)) {
+    /// Calls `release` for each unsettled delivery up to `number` that no earlier call has covered. Returns `false`
+    /// if the budget is spent first. The next call then continues, whatever its `number`.
+    pub(crate) fn release_bodies(
+        &mut self,
+        number: u64,
+        budget: &mut WorkBudget,
+        mut release: impl FnMut(EntryKey),
+    ) -> bool {
+        let last = self.releasable_through.max(number.min(self.last_number));
+        self.releasable_through = last;
         for (released, unacked) in
-            self.unacked.iter_from(self.released_through + 1).take_while(|(it, _)| *it <= number)
+            self.unacked.iter_from(self.released_through + 1).take_while(|(it, _)| *it <= last)
         {
+            if budget.affordable_marks(MESSAGE_COST) == 0 {
+                return false;
+            }
+            budget.charge_marking(MESSAGE_COST);
             self.released_through = released;
             release(unacked.at);
         }
+        true
     }
 
     /// Records that the application has received the deliveries numbered `first..=last`. Earlier deliveries
     /// are not affected.
-    fn mark_delivered(&mut self, first: u64, last: u64) {
+    pub(crate) fn mark_delivered(&mut self, first: u64, last: u64) {
         let first = first.max(self.delivered_through + 1);
         self.unacked.update_range(first, last, |_, unacked| {
             self.delivered_unacked += u64::from(!std::mem::replace(&mut unacked.is_delivered, true));
@@ -561,6 +594,10 @@ impl Consumer {
 
     pub(super) fn has_unacked(&self) -> bool {
         !self.unacked.is_empty()
+    }
+
+    pub(crate) fn unacked_count(&self) -> u64 {
+        self.unacked.len() as u64
     }
 
     pub(crate) fn unacked_ids(&self) -> impl Iterator<Item = StoredId> {

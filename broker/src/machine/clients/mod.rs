@@ -14,7 +14,7 @@ use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timesta
 use hashlink::LinkedHashMap;
 
 pub(crate) use browser::{BrowseStep, Browser};
-pub(crate) use consumer::{Consumer, Unacked};
+pub(crate) use consumer::{Consumer, Progress, Unacked};
 use credit::ExplicitCredit;
 
 use super::errors::{Expected, already_exists, not_found};

@@ -7,10 +7,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use corriere_core::TransactionId;
-use corriere_core::provider::{Ack, AckKind, Cause, ProviderError};
+use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Cause, Command, ProviderError};
 
-use crate::machine::budget::SETTLE_COST;
-use crate::machine::clients::Consumer;
+use crate::machine::budget::{MARK_COST, SETTLE_COST};
+use crate::machine::clients::{Consumer, Progress};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, RequestId, transaction_key};
@@ -20,7 +20,48 @@ use crate::machine::state::Machine;
 use crate::machine::transactions::TransactedAck;
 use crate::store::{RemoveReason, StoreOperation};
 
+/// The number of deliveries that a command can always mark in its own step.
+const FEW_DELIVERIES: u64 = 256;
+
 impl Machine {
+    /// Returns the task that must run before `command`, if the command reports the progress of more deliveries than
+    /// this step can record.
+    pub(super) fn marking_before(&mut self, connection: ConnectionKey, command: &Command) -> Option<Task> {
+        let (subscription, progress, number) = match command {
+            Command::Acknowledge(ack) if is_cumulative(&ack.kind) => {
+                (ack.subscription, Progress::Delivered, ack.last)
+            }
+            Command::MarkDelivered { subscription, number, .. }
+            | Command::CloseSubscription { subscription, last_delivered: number }
+            | Command::Acceptor(AcceptorCommand::AbortSubscription {
+                subscription,
+                last_delivered: number,
+                ..
+            }) => (*subscription, Progress::Delivered, *number),
+            Command::Acceptor(AcceptorCommand::MarkWritten { subscription, number }) => {
+                (*subscription, Progress::Written, *number)
+            }
+            _ => return None,
+        };
+        let key = (connection, subscription);
+        let consumer = self.clients.consumer(key)?;
+        let count = consumer.unmarked(progress, number);
+        if count <= FEW_DELIVERIES || count <= self.context.budget().affordable_marks(MARK_COST) {
+            self.context.budget().charge_marking(count * MARK_COST);
+            return None;
+        }
+        Some(Task::Mark { key, progress, number: number.min(consumer.last_number()) })
+    }
+
+    /// Records `progress` for the deliveries up to `number`. Returns `false` if the budget is spent first.
+    pub(super) fn continue_marking(&mut self, key: ConsumerKey, progress: Progress, number: u64) -> bool {
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return true };
+        let limit =
+            self.context.budget().affordable_marks(MARK_COST).min(consumer.unmarked(progress, number));
+        self.context.budget().charge_marking(limit * MARK_COST);
+        consumer.mark_some(progress, number, limit)
+    }
+
     /// Applies an acknowledgement. Returns `true` if the acknowledgement was added to a transaction.
     pub(super) fn acknowledge(
         &mut self,
@@ -35,7 +76,9 @@ impl Machine {
             return Ok(false);
         }
         let consumer = self.clients.try_consumer(key)?;
-        consumer.mark_delivered_by(ack);
+        if is_cumulative(&ack.kind) {
+            consumer.mark_delivered_through(ack.last);
+        }
         // Later steps must not touch the deliveries that are made in the meantime.
         let last = consumer.last_number();
         let is_redelivery = matches!(ack.kind, AckKind::Redelivered { .. });
@@ -80,7 +123,15 @@ impl Machine {
                 None
             }
             AckKind::Standard | AckKind::Individual | AckKind::Unmatched => match &ack.transaction {
-                Some(transaction) => self.acknowledge_in_transaction(key, range, transaction),
+                Some(transaction) => {
+                    let next = self.acknowledge_in_transaction(key, range, transaction);
+                    if matches!(ack.kind, AckKind::Individual)
+                        && let Some(consumer) = self.clients.consumer_mut(key).expected()
+                    {
+                        consumer.mark_delivered(ack.first, next.map_or(ack.last, |next| next - 1));
+                    }
+                    next
+                }
                 None => self.settle_each(key, range, |machine, at| {
                     machine.delete(at, RemoveReason::Acknowledged);
                 }),
@@ -283,4 +334,16 @@ impl Machine {
 
 fn can_be_transacted(kind: &AckKind) -> bool {
     matches!(kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched)
+}
+
+/// Returns whether an acknowledgement implies that the application has received all deliveries up to its last one.
+fn is_cumulative(kind: &AckKind) -> bool {
+    matches!(
+        kind,
+        AckKind::Delivered
+            | AckKind::Standard
+            | AckKind::Poison { .. }
+            | AckKind::Redelivered { .. }
+            | AckKind::Retained
+    )
 }

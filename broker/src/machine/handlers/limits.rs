@@ -20,6 +20,7 @@ use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage};
+use crate::machine::clients::Consumer;
 use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
@@ -523,7 +524,7 @@ impl Machine {
     }
 
     fn describe_slowest_consumer(&self, queue: &Queue) -> String {
-        let unacked = |key: &_| self.clients.consumer(*key).map(|it| it.unacked_positions().count());
+        let unacked = |key: &_| self.clients.consumer(*key).map(Consumer::unacked_count);
         let slowest = queue.dispatcher().consumers().max_by_key(unacked);
         let consumer = match (queue.durable_name().map(|it| self.durables.public_name(it)), slowest) {
             (Some(name), _) => format!("durable subscription `{}` of client `{}`", name.name, name.client_id),

@@ -91,12 +91,15 @@ impl Machine {
             return;
         }
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
-        consumer.release_bodies(number, |at| {
+        let is_complete = consumer.release_bodies(number, self.context.budget(), |at| {
             if let Some(entry) = self.destinations.entry_mut(at) {
                 entry.release_body();
                 self.pager.mark_idle(at);
             }
         });
+        if !is_complete {
+            self.timers.postpone(Timer::ResumeRelease(key));
+        }
     }
 
     /// Allows the bodies of all dispatched messages to be paged out. This is a last resort, because a body

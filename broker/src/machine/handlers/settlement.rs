@@ -84,6 +84,8 @@ impl Machine {
                 self.remove_consumer_if_finished(key);
                 None
             }
+            Task::Mark { key, progress, number } => (!self.continue_marking(key, progress, number))
+                .then_some(Task::Mark { key, progress, number }),
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
             Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
             Task::Decide(unwritten) => self.write_decision(*unwritten).map(Box::new).map(Task::Decide),

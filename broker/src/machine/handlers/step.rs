@@ -161,6 +161,7 @@ impl Machine {
             Timer::ResumeDeadLetters => self.resume_dead_letters(),
             Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
             Timer::ResumeConsumer(key) => self.context.schedule_consumer(key),
+            Timer::ResumeRelease(key) => self.release_delivered(key, 0),
             Timer::ResumeSettlement(owner) => self.resume_settlement(owner),
             Timer::ResumePublish(topic) => self.resume_publications(topic),
             Timer::ResumeBinding => self.transactions.resume_binding(),
@@ -187,6 +188,11 @@ impl Machine {
                 self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
+                if let Some(task) = self.marking_before(connection, &command) {
+                    self.postpone_task(connection, task);
+                    let input = Input::Command { connection, request_id: request, command };
+                    return self.settlements.open(connection).inputs.push_front(input);
+                }
                 let mark = self.writes.mark();
                 match self.handle_command(connection, request, command) {
                     Ok(Reply::Now(Confirmation::Done) | Reply::WhenStored)
