@@ -20,6 +20,7 @@ use super::clients::Progress;
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
+use super::queue::BrowseCursor;
 use super::transactions::{Decision, TransactedAck};
 use super::uncommitted::UncommittedSend;
 use crate::store::StoreOperation;
@@ -61,6 +62,12 @@ pub(crate) enum Task {
         key: ConsumerKey,
         progress: Progress,
         number: u64,
+    },
+    /// Discards the waiting messages of a closed consumer's non-durable subscription, starting at `cursor`.
+    Discard {
+        key: ConsumerKey,
+        queue: QueueKey,
+        cursor: BrowseCursor,
     },
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
@@ -115,6 +122,7 @@ impl Task {
             | Self::Unreserve(key)
             | Self::Fail { key, .. }
             | Self::Mark { key, .. }
+            | Self::Discard { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
             Self::Follow(_) | Self::RollBack(_) | Self::Decide(_) | Self::Commit(_) => None,

@@ -9,7 +9,7 @@ use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
 };
-use corriere_core::{ConnectionId, ProducerId, SessionId, TransactionId};
+use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, TransactionId};
 
 use super::harness::*;
 
@@ -295,4 +295,23 @@ fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slic
     harness.step(Input::Disconnected { connection });
     harness.finish_postponed();
     assert_eq!(failed_deliveries(&harness), MANY);
+}
+
+#[test]
+fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
+    let mut harness = Harness::new();
+    let (connection, topic) = (harness.connect(), Destination::topic("t").unwrap());
+    let consumer = harness.consumer(connection, &topic, Credit::Explicit);
+    harness.grant(consumer, COUNT as u32);
+    (1..=2 * COUNT).for_each(|n| _ = harness.send(connection, non_persistent(&topic, n)));
+    let subscription = consumer.subscription;
+    let close =
+        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: COUNT });
+    finish_in_slices(&mut harness, |harness| harness.discards.iter().map(|it| it.count).sum());
+    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.stats(&topic).pending, COUNT);
+    harness.submit(connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.finish_postponed();
+    assert_eq!(harness.stats(&topic).acknowledged, COUNT);
+    assert_eq!(harness.machine.memory_used(), 0);
 }

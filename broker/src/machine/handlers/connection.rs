@@ -6,14 +6,17 @@ use corriere_core::{Destination, DiscardReason, SessionId};
 
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
-use crate::machine::budget::SETTLE_COST;
+use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
 use crate::machine::clients::Consumer;
 use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::footprint;
-use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey};
-use crate::machine::queue::{Failure, QueueKind};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey};
+use crate::machine::queue::{BrowseCursor, EntryState, Failure, QueueKind};
 use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
+
+/// The most deliveries that one step separates from the backlog of a closed subscription.
+const MAX_MOVED_DELIVERIES: u64 = 4_096;
 
 impl Machine {
     pub(super) fn open_producer(
@@ -60,10 +63,11 @@ impl Machine {
         self.start_task(key.0, Task::Unreserve(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         self.destinations.unbind_consumer(key, consumer.destination());
-        let mut discarded = None;
+        let mut closed = None;
         for queue_key in consumer.queues() {
             if let Some(queue) = self.destinations.suspend(queue_key) {
-                discarded = Some((queue_key, queue.close(consumer.unacked_positions())));
+                queue.close();
+                closed = Some((queue_key, queue.backlog().cursor()));
             } else if let Some(queue) = self.destinations.queue_mut(queue_key) {
                 if let Some(name) = queue.durable_name() {
                     self.durables.deactivate(name, key);
@@ -72,12 +76,54 @@ impl Machine {
                 self.context.schedule_queue(queue);
             }
         }
-        if let Some((queue_key, backlog)) = discarded {
-            self.report_discards_from(queue_key, DiscardReason::SubscriberClosed, backlog.len());
-            self.reap(queue_key, backlog);
+        if let Some((queue, _)) = closed
+            && self.discard_at_once(key, queue)
+        {
+            closed = None;
         }
         self.schedule_consumer(key);
         self.start_task(key.0, Task::Recall { key, after: 0, last: u64::MAX });
+        if let Some((queue, cursor)) = closed {
+            self.start_task(key.0, Task::Discard { key, queue, cursor });
+        }
+    }
+
+    /// Discards the waiting messages of a closed subscription by moving its consumer's deliveries to a new backlog.
+    /// Returns `false` if there are too many deliveries for that.
+    fn discard_at_once(&mut self, key: ConsumerKey, queue_key: QueueKey) -> bool {
+        let Some(consumer) = self.clients.consumer(key).expected() else { return true };
+        // The queue is gone if its temporary topic has been deleted.
+        let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
+        if consumer.unacked_count() > MAX_MOVED_DELIVERIES {
+            return false;
+        }
+        let backlog = queue.discard_waiting(consumer.unacked_positions());
+        self.report_discards_from(queue_key, DiscardReason::SubscriberClosed, backlog.len());
+        self.reap(queue_key, backlog);
+        true
+    }
+
+    /// Discards the waiting messages of a closed subscription. If the budget is spent first, returns where to continue.
+    pub(super) fn continue_discarding(
+        &mut self,
+        key: ConsumerKey,
+        queue: QueueKey,
+        mut cursor: BrowseCursor,
+    ) -> Option<BrowseCursor> {
+        if self.discard_at_once(key, queue) {
+            return None;
+        }
+        while !self.context.budget().is_spent_for_settlement() {
+            let (position, entry) = self.destinations.backlog(queue)?.advance(&mut cursor)?;
+            // Only the entries of stored messages leave memory.
+            if entry.expected()?.state() == EntryState::InFlight {
+                self.context.budget().charge_settlement(MESSAGE_COST);
+            } else {
+                self.context.budget().charge_settlement(SETTLE_COST);
+                self.discard(queue.at(position), DiscardReason::SubscriberClosed);
+            }
+        }
+        Some(cursor)
     }
 
     /// Releases the messages that are reserved for a closed consumer. Returns `false` if the budget is spent first.

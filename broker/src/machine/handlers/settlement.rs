@@ -86,6 +86,10 @@ impl Machine {
             }
             Task::Mark { key, progress, number } => (!self.continue_marking(key, progress, number))
                 .then_some(Task::Mark { key, progress, number }),
+            Task::Discard { key, queue, cursor } => {
+                let cursor = self.continue_discarding(key, queue, cursor)?;
+                Some(Task::Discard { key, queue, cursor })
+            }
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
             Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
             Task::Decide(unwritten) => self.write_decision(*unwritten).map(Box::new).map(Task::Decide),

@@ -494,9 +494,13 @@ impl Queue {
         std::iter::once(counter).chain(lifetime_counter.filter(|_| is_stored))
     }
 
-    /// Closes a non-durable subscription's queue. Discards and returns all messages except the `in_flight` ones.
-    pub(crate) fn close(&mut self, in_flight: impl Iterator<Item = Position>) -> Backlog {
+    /// Closes a non-durable subscription's queue. The caller must discard its waiting messages.
+    pub(crate) fn close(&mut self) {
         self.is_closed = true;
+    }
+
+    /// Discards and returns all messages except the `in_flight` ones.
+    pub(crate) fn discard_waiting(&mut self, in_flight: impl Iterator<Item = Position>) -> Backlog {
         let discarded = self.backlog.split_off_waiting(in_flight);
         self.stats.discarded += discarded.len();
         discarded
