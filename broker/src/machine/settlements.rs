@@ -69,6 +69,11 @@ pub(crate) enum Task {
         queue: QueueKey,
         cursor: BrowseCursor,
     },
+    /// Fails the blocked sends that a transaction has given up.
+    CancelSends {
+        numbers: BTreeSet<u64>,
+        error: Box<ProviderError>,
+    },
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
@@ -125,7 +130,11 @@ impl Task {
             | Self::Discard { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
-            Self::Follow(_) | Self::RollBack(_) | Self::Decide(_) | Self::Commit(_) => None,
+            Self::Follow(_)
+            | Self::CancelSends { .. }
+            | Self::RollBack(_)
+            | Self::Decide(_)
+            | Self::Commit(_) => None,
         }
     }
 }

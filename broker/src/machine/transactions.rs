@@ -148,8 +148,14 @@ impl Transaction {
         self.blocked_sends.insert(number);
     }
 
-    pub(crate) fn remove_blocked_send(&mut self, number: u64) {
-        self.blocked_sends.remove(&number);
+    /// Returns `false` if the transaction was not waiting for the send.
+    pub(crate) fn remove_blocked_send(&mut self, number: u64) -> bool {
+        self.blocked_sends.remove(&number)
+    }
+
+    /// Gives up the blocked sends of a transaction that cannot commit. The caller must cancel them.
+    pub(crate) fn take_blocked_sends(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.blocked_sends)
     }
 
     pub(crate) fn blocked_sends(&self) -> &BTreeSet<u64> {

@@ -315,3 +315,18 @@ fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
     assert_eq!(harness.stats(&topic).acknowledged, COUNT);
     assert_eq!(harness.machine.memory_used(), 0);
 }
+
+#[test]
+fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
+    let transaction = TransactionId::Local(1);
+    let (mut harness, connection, sends) = start_with_blocked_sends(Some(&transaction));
+    let rollback = harness.submit(connection, Command::Rollback { transaction, cause: None });
+    assert!(sends.iter().filter(|it| harness.outcome(**it).is_some()).count() as u64 <= MAX_PER_STEP);
+    harness.step(Input::StoreSpaceAvailable);
+    harness.finish_postponed();
+    assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
+    assert!(
+        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::RolledBack { .. }))))
+    );
+    assert!(harness.appended().is_empty());
+}

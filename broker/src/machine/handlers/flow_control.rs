@@ -1,15 +1,18 @@
 //! Producer flow control: blocks sends while memory or the store is full.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 use corriere_core::{Destination, Message};
 
+use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, Target, TransactionKey};
+use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -178,6 +181,13 @@ impl Machine {
 
     pub(super) fn admit(&mut self, blocked: BlockedSend) {
         let transaction = self.unblock(&blocked);
+        if transaction.is_none()
+            && let Some(key) = blocked.transaction()
+        {
+            // The transaction has given up this send, and `cancel_sends` has not reached it yet.
+            return self
+                .confirm(blocked.request.id, Err(rolled_back(&key, "it ended while the send was blocked")));
+        }
         if !self.handle_duplicate(blocked.request, &blocked.send) {
             self.accept_original(blocked.request, blocked.send);
         }
@@ -187,12 +197,23 @@ impl Machine {
     }
 
     /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
-    /// any, to stop waiting for the send. Returns that transaction.
+    /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
     fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
         self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
         let key = blocked.transaction()?;
-        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number);
-        Some(key)
+        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
+    }
+
+    /// Fails the blocked sends that a transaction has given up. Returns the task that continues if the budget is spent.
+    pub(super) fn cancel_sends(&mut self, mut numbers: BTreeSet<u64>, error: ProviderError) -> Option<Task> {
+        while let Some(number) = numbers.pop_first() {
+            self.context.budget().charge_settlement(ADMISSION_COST);
+            self.cancel_blocked_send(number, error.clone());
+            if !numbers.is_empty() && self.context.budget().is_spent_for_settlement() {
+                return Some(Task::CancelSends { numbers, error: Box::new(error) });
+            }
+        }
+        None
     }
 
     /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's

@@ -90,6 +90,7 @@ impl Machine {
                 let cursor = self.continue_discarding(key, queue, cursor)?;
                 Some(Task::Discard { key, queue, cursor })
             }
+            Task::CancelSends { numbers, error } => self.cancel_sends(numbers, *error),
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
             Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
             Task::Decide(unwritten) => self.write_decision(*unwritten).map(Box::new).map(Task::Decide),

@@ -90,8 +90,9 @@ impl Machine {
     fn set_rollback_only(&mut self, key: &TransactionKey, reason: &str) {
         let Some(transaction) = self.transactions.get_mut(key) else { return };
         transaction.set_rollback_only(&reason);
-        for number in transaction.blocked_sends().clone() {
-            self.cancel_blocked_send(number, rolled_back(key, reason));
+        let blocked = transaction.take_blocked_sends();
+        if let Some(rest) = self.cancel_sends(blocked, rolled_back(key, reason)) {
+            self.postpone_task(key.0, rest);
         }
         self.advance_transaction(key);
     }
@@ -310,9 +311,9 @@ impl Machine {
         reason: &str,
         rejected: Option<RequestId>,
     ) {
-        let Some(transaction) = self.transactions.remove(key).expected() else { return };
-        for &number in transaction.blocked_sends() {
-            self.cancel_blocked_send(number, rolled_back(key, reason));
+        let Some(mut transaction) = self.transactions.remove(key).expected() else { return };
+        if let Some(rest) = self.cancel_sends(transaction.take_blocked_sends(), rolled_back(key, reason)) {
+            self.postpone_task(owner, rest);
         }
         if let Some(operation) = transaction.rollback_operation() {
             self.writes.record(operation);
