@@ -31,6 +31,8 @@ pub(crate) const MESSAGE_COST: u64 = 128;
 pub(crate) const TIMER_COST: u64 = 500;
 /// The cost of acknowledging or requeuing a message.
 pub(crate) const SETTLE_COST: u64 = 500;
+/// The cost of closing one part of a connection, such as a session, a consumer or a temporary destination.
+pub(crate) const CLOSE_COST: u64 = 4_000;
 /// The cost of handling an input that has waited for a settlement.
 pub(crate) const INPUT_COST: u64 = 4_000;
 /// The cost of making and storing a copy of a message.

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use corriere_core::ConnectionId;
 use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
+use corriere_core::{ConnectionId, SessionId};
 
 use super::admission::DuplicateKey;
 use super::clients::Progress;
@@ -74,9 +74,29 @@ pub(crate) enum Task {
         numbers: BTreeSet<u64>,
         error: Box<ProviderError>,
     },
+    Close(Box<Closing>),
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
+}
+
+/// A request to close a connection, or a part of it.
+#[derive(Debug)]
+pub(crate) struct Closing {
+    pub(crate) connection: ConnectionKey,
+    pub(crate) scope: Scope,
+    pub(crate) cause: Cause,
+}
+
+/// What a [`Closing`] closes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope {
+    Session(SessionId),
+    /// The transactions and temporary destinations of a client whose connection stays open for blocked sends.
+    Client,
+    Connection,
+    /// A connection whose client cannot report which messages have reached the application.
+    Evicted,
 }
 
 /// A commit or prepare record that is written once all messages of its transaction are marked as in doubt.
@@ -131,6 +151,7 @@ impl Task {
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
             Self::Follow(_)
+            | Self::Close(_)
             | Self::CancelSends { .. }
             | Self::RollBack(_)
             | Self::Decide(_)

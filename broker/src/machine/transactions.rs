@@ -419,6 +419,13 @@ impl Transactions {
         abandoned
     }
 
+    /// Returns the local transactions of a connection that can still be rolled back.
+    pub(crate) fn abortable_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionKey> {
+        let range = self.by_key.range((connection, TransactionId::Local(0))..);
+        let own = range.take_while(move |(key, _)| key.0 == connection);
+        own.filter(|(_, transaction)| !transaction.is_in_doubt()).map(|(key, _)| key)
+    }
+
     pub(crate) fn is_xa_in_doubt(&self, id: &TransactionId) -> bool {
         self.by_key.get(&(NO_CONNECTION, id.clone())).is_some_and(Transaction::is_in_doubt)
     }

@@ -330,3 +330,33 @@ fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
     );
     assert!(harness.appended().is_empty());
 }
+
+#[test]
+fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order() {
+    const PARTS: u64 = 1_500;
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let (connection, other) = (harness.connect(), harness.connect());
+    for n in 1..=PARTS {
+        harness.send(other, message(&queue("q"), n));
+        harness.consumer(connection, &queue("q"), window(1));
+        harness.temporary_queue(connection);
+        harness.begin(connection, n);
+    }
+    let successor = unlimited_consumer(&mut harness, other);
+    let parts = |harness: &Harness| {
+        let sessions: usize = harness.machine.connections().iter().map(|it| it.sessions + it.consumers).sum();
+        sessions + harness.machine.destinations().len()
+    };
+    let mut left = parts(&harness);
+    let close = harness.submit(connection, Command::Close);
+    for _ in 0..100 {
+        let previous = std::mem::replace(&mut left, parts(&harness));
+        assert!(previous - left <= 600, "{} parts in one step", previous - left);
+        harness.step(Input::Tick);
+    }
+    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.machine.connections().len(), 1);
+    assert_eq!(harness.machine.destinations(), [queue("q")]);
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=PARTS));
+}

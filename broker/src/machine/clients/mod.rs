@@ -222,6 +222,27 @@ impl Clients {
         (connection == key).then_some(id)
     }
 
+    pub(crate) fn sessions_of(&self, key: ConnectionKey) -> impl Iterator<Item = SessionId> {
+        self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX))).map(|((_, id), _)| *id)
+    }
+
+    /// Returns the number of a session's producers, consumers and browsers.
+    pub(crate) fn session_size(&self, key: ConnectionKey, id: SessionId) -> usize {
+        self.sessions.get(&(key, id)).map_or(0, |session| session.producers.len() + session.consumers.len())
+    }
+
+    /// Removes one of a session's producers.
+    pub(crate) fn pop_producer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ProducerKey> {
+        let (producer, _) = self.sessions.get_mut(&(key, id))?.producers.pop_first()?;
+        self.producers.remove(&(key, producer));
+        Some((key, producer))
+    }
+
+    /// Takes a consumer or browser out of a session. The caller must close it.
+    pub(crate) fn pop_consumer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ConsumerKey> {
+        Some((key, self.sessions.get_mut(&(key, id))?.consumers.pop_first()?))
+    }
+
     pub(crate) fn producers_of(&self, key: ConnectionKey, id: SessionId) -> impl Iterator<Item = ProducerId> {
         self.sessions.get(&(key, id)).into_iter().flat_map(|session| session.producers.keys().copied())
     }

@@ -257,6 +257,10 @@ impl Destinations {
         self.topics.get_mut(&topic).map(Box::as_mut)
     }
 
+    pub(crate) fn temporaries_of(&self, owner: ConnectionKey) -> impl Iterator<Item = &Destination> {
+        self.temporaries.owned_by(owner)
+    }
+
     pub(crate) fn create_temporary(
         &mut self,
         destination: &Destination,

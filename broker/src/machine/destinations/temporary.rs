@@ -29,6 +29,10 @@ impl Temporaries {
         missing.map_or(Ok(()), |destination| Err(missing_temporary(destination)))
     }
 
+    pub(super) fn owned_by(&self, owner: ConnectionKey) -> impl Iterator<Item = &Destination> {
+        self.by_owner.get(&owner).into_iter().flatten()
+    }
+
     pub(super) fn insert(&mut self, destination: &Destination, owner: ConnectionKey, target: Target) {
         self.by_name.insert(destination.clone(), (owner, target));
         self.by_owner.entry(owner).or_default().insert(destination.clone());

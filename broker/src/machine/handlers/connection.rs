@@ -12,7 +12,7 @@ use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey};
 use crate::machine::queue::{BrowseCursor, EntryState, Failure, QueueKind};
-use crate::machine::settlements::Task;
+use crate::machine::settlements::{Scope, Task};
 use crate::machine::state::Machine;
 
 /// The most deliveries that one step separates from the backlog of a closed subscription.
@@ -198,10 +198,9 @@ impl Machine {
 
     /// Rolls back the active transactions and deletes the temporary destinations of a client that has gone, while
     /// its connection stays open for blocked sends.
-    pub(super) fn release_departed_client(&mut self, connection: ConnectionKey) {
-        let cause = Cause::failure("the connection was lost before the transaction was committed");
+    pub(super) fn release_departed_client(&mut self, connection: ConnectionKey, cause: &Cause) {
         for transaction in self.transactions.disconnect(connection) {
-            self.abort_transaction(connection, &transaction, Some(&cause));
+            self.abort_transaction(connection, &transaction, Some(cause));
         }
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(connection, &destination);
@@ -213,14 +212,17 @@ impl Machine {
         if self.clients.connection_id(connection).is_err() {
             return false;
         }
+        self.close(connection, Scope::Evicted, cause.clone());
+        let event = Event::ConnectionLost { error: ProviderError::ConnectionLost };
+        self.context.effects().notifications.push((connection, event));
+        true
+    }
+
+    pub(super) fn flag_open_consumers(&mut self, connection: ConnectionKey) {
         let consumers: Vec<_> = self.clients.open_consumers(connection).map(Consumer::key).collect();
         for consumer in consumers {
             self.flag_possibly_delivered(consumer);
         }
-        self.close_connection(connection, cause);
-        let event = Event::ConnectionLost { error: ProviderError::ConnectionLost };
-        self.context.effects().notifications.push((connection, event));
-        true
     }
 
     /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its active

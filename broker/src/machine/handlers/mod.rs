@@ -14,6 +14,7 @@ mod ack;
 mod admin;
 mod advisory;
 mod browse;
+mod closing;
 mod complexity;
 mod connection;
 mod dead_letter;

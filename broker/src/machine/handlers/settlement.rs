@@ -91,6 +91,13 @@ impl Machine {
                 Some(Task::Discard { key, queue, cursor })
             }
             Task::CancelSends { numbers, error } => self.cancel_sends(numbers, *error),
+            Task::Close(closing) => {
+                if self.continue_closing(&closing) {
+                    None
+                } else {
+                    Some(Task::Close(closing))
+                }
+            }
             Task::Follow(earlier) => self.settlements.contains(earlier).then_some(Task::Follow(earlier)),
             Task::RollBack(rollback) => self.continue_rollback(*rollback).map(Box::new).map(Task::RollBack),
             Task::Decide(unwritten) => self.write_decision(*unwritten).map(Box::new).map(Task::Decide),

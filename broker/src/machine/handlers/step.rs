@@ -11,6 +11,7 @@ use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, not_found};
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
+use crate::machine::settlements::Scope;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
 use crate::machine::timers::Timer;
@@ -207,7 +208,11 @@ impl Machine {
                 }
             }
             Input::Disconnected { connection } => {
-                self.close_connection(connection, &Cause::failure("the consumer's connection was lost"));
+                self.close(
+                    connection,
+                    Scope::Connection,
+                    Cause::failure("the consumer's connection was lost"),
+                );
             }
             Input::Stored { batch, outcome } => self.on_stored(batch, &outcome),
             Input::Loaded { messages } => self.on_loaded(messages),
@@ -302,7 +307,7 @@ impl Machine {
             Command::CloseSession { session } => {
                 self.clients.check_session(connection, session)?;
                 let cause = Cause::failure("the session was closed before the message was acknowledged");
-                self.close_session(connection, session, &cause);
+                self.close(connection, Scope::Session(session), cause);
             }
             Command::OpenProducer { producer, session, identity: _, destination } => {
                 self.open_producer((connection, producer), session, destination.as_ref())?;
@@ -350,7 +355,7 @@ impl Machine {
             Command::Acceptor(command) => self.handle_acceptor_command(connection, command)?,
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
-                self.close_connection(connection, &cause);
+                self.close(connection, Scope::Connection, cause);
             }
             _ => return Err(not_found("handler for", "this command")),
         }
@@ -380,7 +385,10 @@ impl Machine {
             }
             AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, &*access),
             // The runtime keeps track of client ids.
-            AcceptorCommand::ReleaseClientId => self.release_departed_client(connection),
+            AcceptorCommand::ReleaseClientId => {
+                let cause = Cause::failure("the connection was lost before the transaction was committed");
+                self.close(connection, Scope::Client, cause);
+            }
         }
         Ok(())
     }
