@@ -94,9 +94,12 @@ impl Machine {
         let Some(consumer) = self.clients.consumer(key).expected() else { return true };
         // The queue is gone if its temporary topic has been deleted.
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
-        if consumer.unacked_count() > MAX_MOVED_DELIVERIES {
+        // One step can close many subscriptions, so they share a budget.
+        let count = consumer.unacked_count();
+        if count > MAX_MOVED_DELIVERIES.min(self.context.budget().affordable_marks(MESSAGE_COST)) {
             return false;
         }
+        self.context.budget().charge_marking(count * MESSAGE_COST);
         let backlog = queue.discard_waiting(consumer.unacked_positions());
         self.report_discards_from(queue_key, DiscardReason::SubscriberClosed, backlog.len());
         self.reap(queue_key, backlog);
