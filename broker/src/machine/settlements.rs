@@ -12,12 +12,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use corriere_core::ConnectionId;
 use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
+use corriere_core::{ConnectionId, SessionId};
 
+use super::admission::DuplicateKey;
+use super::clients::Progress;
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
+use super::queue::BrowseCursor;
 use super::transactions::{Decision, TransactedAck};
 use super::uncommitted::UncommittedSend;
 use crate::store::StoreOperation;
@@ -54,9 +57,46 @@ pub(crate) enum Task {
     Remove(ConsumerKey),
     /// Waits for the settlement of an earlier connection of the same client.
     Follow(ConnectionKey),
+    /// Records the progress of the deliveries up to `number`, for the first waiting command.
+    Mark {
+        key: ConsumerKey,
+        progress: Progress,
+        number: u64,
+    },
+    /// Discards the waiting messages of a closed consumer's non-durable subscription, starting at `cursor`.
+    Discard {
+        key: ConsumerKey,
+        queue: QueueKey,
+        cursor: BrowseCursor,
+    },
+    /// Fails the blocked sends that a transaction has given up.
+    CancelSends {
+        numbers: BTreeSet<u64>,
+        error: Box<ProviderError>,
+    },
+    Close(Box<Closing>),
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
+}
+
+/// A request to close a connection, or a part of it.
+#[derive(Debug)]
+pub(crate) struct Closing {
+    pub(crate) connection: ConnectionKey,
+    pub(crate) scope: Scope,
+    pub(crate) cause: Cause,
+}
+
+/// What a [`Closing`] closes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Scope {
+    Session(SessionId),
+    /// The transactions and temporary destinations of a client whose connection stays open for blocked sends.
+    Client,
+    Connection,
+    /// A connection whose client cannot report which messages have reached the application.
+    Evicted,
 }
 
 /// A commit or prepare record that is written once all messages of its transaction are marked as in doubt.
@@ -74,6 +114,7 @@ pub(crate) struct UnwrittenDecision {
 #[derive(Debug)]
 pub(crate) struct Commit {
     pub(crate) key: TransactionKey,
+    pub(crate) duplicate_ids: IntoIter<DuplicateKey>,
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,
@@ -85,6 +126,7 @@ pub(crate) struct Commit {
 #[derive(Debug)]
 pub(crate) struct Rollback {
     pub(crate) key: TransactionKey,
+    pub(crate) duplicate_ids: IntoIter<DuplicateKey>,
     pub(crate) participants: Vec<ConnectionKey>,
     pub(crate) sends: IntoIter<UncommittedSend>,
     pub(crate) acks: IntoIter<TransactedAck>,
@@ -104,9 +146,16 @@ impl Task {
             | Self::Recall { key, .. }
             | Self::Unreserve(key)
             | Self::Fail { key, .. }
+            | Self::Mark { key, .. }
+            | Self::Discard { key, .. }
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
-            Self::Follow(_) | Self::RollBack(_) | Self::Decide(_) | Self::Commit(_) => None,
+            Self::Follow(_)
+            | Self::Close(_)
+            | Self::CancelSends { .. }
+            | Self::RollBack(_)
+            | Self::Decide(_)
+            | Self::Commit(_) => None,
         }
     }
 }

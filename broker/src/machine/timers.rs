@@ -30,6 +30,8 @@ pub(crate) enum Timer {
     ResumeDispatch(QueueKey),
     /// Resumes a browser's scan or a consumer's redeliveries after they yielded to other work.
     ResumeConsumer(ConsumerKey),
+    /// Resumes allowing the bodies of a consumer's deliveries to leave memory.
+    ResumeRelease(ConsumerKey),
     /// Continues a connection's unfinished operations, and then the inputs that wait for them.
     ResumeSettlement(ConnectionKey),
     /// Resumes offering a topic's messages to its non-durable subscriptions.
@@ -40,6 +42,8 @@ pub(crate) enum Timer {
     ResumeAdmission,
     /// Resumes the search for blocked sends that must wait for the store since it became full.
     ResumeStoreFull,
+    /// Resumes releasing the blocked sends that no longer have to wait for the store.
+    ResumeStoreSpace,
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.

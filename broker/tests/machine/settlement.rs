@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input};
+use corriere_broker::BrokerConfig;
+use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
-use corriere_core::provider::{AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit};
-use corriere_core::{ConnectionId, SessionId, TransactionId};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::provider::{
+    AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
+};
+use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, TransactionId};
 
 use super::harness::*;
 
@@ -210,4 +214,149 @@ fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
     harness.finish_postponed();
     assert!(matches!(harness.operations[..], [StoreOperation::Commit(_)]));
     assert!(harness.pending(&queue("q")).into_iter().eq(1..=2 * COUNT));
+}
+
+#[test]
+fn duplicate_ids_of_a_large_transaction_are_settled_in_slices() {
+    let with_id = |sequence: u64, id: u64| {
+        let mut message = non_persistent(&queue("q"), sequence);
+        message.properties_mut_unchecked().set_unchecked(DUPLICATE_ID, id.to_string().as_str().into());
+        message
+    };
+    for is_committed in [true, false] {
+        let mut harness = Harness::new();
+        let (connection, other) = (harness.connect(), harness.connect());
+        harness.begin(connection, 1);
+        (1..=COUNT).for_each(|n| _ = harness.send_in(connection, 1, with_id(n, n)));
+        if is_committed {
+            harness.commit(connection, 1);
+        } else {
+            harness
+                .submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
+        }
+        let early = harness.call(other, send(with_id(COUNT + 1, MAX_PER_STEP), None));
+        assert!(matches!(early, Err(ProviderError::InDoubt { .. })), "{early:?}");
+        harness.finish_postponed();
+        harness.call_ok(other, send(with_id(COUNT + 2, COUNT), None));
+        assert_eq!(harness.stats(&queue("q")).pending, if is_committed { COUNT } else { 1 });
+    }
+}
+
+/// Returns a connection with transaction 1, and its [`COUNT`] sends that wait for a full store.
+fn start_with_blocked_sends(transaction: Option<&TransactionId>) -> (Harness, ConnectionKey, Vec<RequestId>) {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.begin(connection, 1);
+    harness.step(Input::StoreFull { reason: "all segments are in use".into() });
+    let sends = (1..=COUNT)
+        .map(|n| harness.submit(connection, send(message(&queue("q"), n), transaction.cloned())))
+        .collect();
+    (harness, connection, sends)
+}
+
+#[test]
+fn store_that_has_space_again_releases_its_blocked_sends_in_slices_and_in_order() {
+    let (mut harness, connection, sends) = start_with_blocked_sends(None);
+    harness.step(Input::StoreSpaceAvailable);
+    // A send that is still waiting for the store when its time is up reports that.
+    let late = SendMessage {
+        producer: ProducerId(1),
+        message: non_persistent(&queue("q"), COUNT + 1).into(),
+        transaction: None,
+        timeout: Some(Duration::ZERO),
+    };
+    let late = harness.call(connection, Command::Send(late));
+    assert!(matches!(late, Err(ProviderError::StoreFull { .. })), "one step released all sends: {late:?}");
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| harness.outcome(*it) == Some(&Ok(Confirmation::Done))));
+    assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT));
+}
+
+#[test]
+fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slices() {
+    const MANY: u64 = 4 * COUNT;
+    let config = BrokerConfig { memory_limit: 1 << 30, ..BrokerConfig::default() };
+    let mut harness = Harness::with_paging(config);
+    let connection = harness.connect();
+    let consumer = unlimited_consumer(&mut harness, connection);
+    (1..=MANY).for_each(|n| _ = harness.send(connection, message(&queue("q"), n)));
+    assert_eq!(harness.received(consumer).len() as u64, MANY);
+    let subscription = consumer.subscription;
+    let report = harness.submit(connection, Command::MarkDelivered { subscription, number: MANY });
+    let later = harness.submit(connection, Command::WatchEvents);
+    harness.step(Input::Tick);
+    assert_eq!((harness.outcome(report), harness.outcome(later)), (None, None));
+    harness.step(Input::Tick);
+    assert_eq!(harness.outcome(report), Some(&Ok(Confirmation::Done)));
+    assert!(harness.finish_postponed() >= 2, "one step released most bodies");
+
+    // Only a message that has reached the application counts as failed.
+    harness.operations.clear();
+    harness.step(Input::Disconnected { connection });
+    harness.finish_postponed();
+    assert_eq!(failed_deliveries(&harness), MANY);
+}
+
+#[test]
+fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
+    let mut harness = Harness::new();
+    let (connection, topic) = (harness.connect(), Destination::topic("t").unwrap());
+    let consumer = harness.consumer(connection, &topic, Credit::Explicit);
+    harness.grant(consumer, COUNT as u32);
+    (1..=2 * COUNT).for_each(|n| _ = harness.send(connection, non_persistent(&topic, n)));
+    let subscription = consumer.subscription;
+    let close =
+        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: COUNT });
+    finish_in_slices(&mut harness, |harness| harness.discards.iter().map(|it| it.count).sum());
+    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.stats(&topic).pending, COUNT);
+    harness.submit(connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
+    harness.finish_postponed();
+    assert_eq!(harness.stats(&topic).acknowledged, COUNT);
+    assert_eq!(harness.machine.memory_used(), 0);
+}
+
+#[test]
+fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
+    let transaction = TransactionId::Local(1);
+    let (mut harness, connection, sends) = start_with_blocked_sends(Some(&transaction));
+    let rollback = harness.submit(connection, Command::Rollback { transaction, cause: None });
+    assert!(sends.iter().filter(|it| harness.outcome(**it).is_some()).count() as u64 <= MAX_PER_STEP);
+    harness.step(Input::StoreSpaceAvailable);
+    harness.finish_postponed();
+    assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
+    assert!(
+        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::RolledBack { .. }))))
+    );
+    assert!(harness.appended().is_empty());
+}
+
+#[test]
+fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order() {
+    const PARTS: u64 = 1_500;
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let (connection, other) = (harness.connect(), harness.connect());
+    for n in 1..=PARTS {
+        harness.send(other, message(&queue("q"), n));
+        harness.consumer(connection, &queue("q"), window(1));
+        harness.temporary_queue(connection);
+        harness.begin(connection, n);
+    }
+    let successor = unlimited_consumer(&mut harness, other);
+    let parts = |harness: &Harness| {
+        let sessions: usize = harness.machine.connections().iter().map(|it| it.sessions + it.consumers).sum();
+        sessions + harness.machine.destinations().len()
+    };
+    let mut left = parts(&harness);
+    let close = harness.submit(connection, Command::Close);
+    for _ in 0..100 {
+        let previous = std::mem::replace(&mut left, parts(&harness));
+        assert!(previous - left <= 600, "{} parts in one step", previous - left);
+        harness.step(Input::Tick);
+    }
+    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.machine.connections().len(), 1);
+    assert_eq!(harness.machine.destinations(), [queue("q")]);
+    assert!(sequences(&harness.received(successor)).into_iter().eq(1..=PARTS));
 }
