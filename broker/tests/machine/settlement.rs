@@ -332,6 +332,19 @@ fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
 }
 
 #[test]
+fn blocked_send_that_times_out_during_its_rollback_reports_the_rollback() {
+    let transaction = TransactionId::Local(1);
+    let (mut harness, connection, sends) = start_with_blocked_sends(Some(&transaction));
+    harness.submit(connection, Command::Rollback { transaction, cause: None });
+    harness.now = harness.now.saturating_add(Duration::from_secs(30));
+    harness.step(Input::Tick);
+    harness.finish_postponed();
+    assert!(
+        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::RolledBack { .. }))))
+    );
+}
+
+#[test]
 fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order() {
     const PARTS: u64 = 1_500;
     let mut harness = Harness::new();

@@ -180,20 +180,31 @@ impl Machine {
     }
 
     pub(super) fn admit(&mut self, blocked: BlockedSend) {
-        let transaction = self.unblock(&blocked);
-        if transaction.is_none()
-            && let Some(key) = blocked.transaction()
-        {
-            // The transaction has given up this send, and `cancel_sends` has not reached it yet.
-            return self
-                .confirm(blocked.request.id, Err(rolled_back(&key, "it ended while the send was blocked")));
+        if self.reject_if_given_up(&blocked) {
+            return;
         }
+        let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
             self.accept_original(blocked.request, blocked.send);
         }
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);
         }
+    }
+
+    /// Returns the transaction that has given up `blocked`, if [`Self::cancel_sends`] has not reached the send yet.
+    pub(super) fn given_up_by(&self, blocked: &BlockedSend) -> Option<TransactionKey> {
+        let key = blocked.transaction()?;
+        let transaction = self.transactions.get(&key);
+        transaction.is_none_or(|it| !it.blocked_sends().contains(&blocked.request.number)).then_some(key)
+    }
+
+    /// Fails a send that its transaction has given up, without affecting a new transaction with the same id.
+    fn reject_if_given_up(&mut self, blocked: &BlockedSend) -> bool {
+        let Some(key) = self.given_up_by(blocked) else { return false };
+        self.unblock(blocked);
+        self.confirm(blocked.request.id, Err(rolled_back(&key, "it ended while the send was blocked")));
+        true
     }
 
     /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
@@ -235,6 +246,9 @@ impl Machine {
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
         self.context.budget().charge_admission(ADMISSION_COST);
+        if self.reject_if_given_up(&blocked) {
+            return;
+        }
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
     }

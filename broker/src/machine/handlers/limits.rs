@@ -255,12 +255,17 @@ impl Machine {
         while let Some((number, limit, is_memory_claimed)) = self.admission.shortage().sends.pop_front() {
             // While a review is interrupted, its findings outlive the sends that are cancelled.
             let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
+            // Nothing may be dropped for a send that will not be admitted.
+            if self.given_up_by(blocked).is_some() {
+                continue;
+            }
             let whole = blocked.demand.clone();
             let demand = self.deciding_demand(&whole);
             let policy = self.due_policy(&demand, limit);
             // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
             if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
-                && self.timers.is_postponed(Timer::ResumeAdmission)
+                && (self.timers.is_postponed(Timer::ResumeAdmission)
+                    || self.timers.is_postponed(Timer::ResumeStoreSpace))
                 && self.reached_limit(&whole, is_memory_claimed) != Some(limit)
             {
                 self.admission.recheck();
