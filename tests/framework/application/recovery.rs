@@ -349,14 +349,14 @@ async fn forwards_numbers(number: u32, delivery: Delivery, watch: Bean<DeliveryP
 
 #[corriere::test]
 async fn transacted_pipeline_is_exactly_once_and_in_order_across_crashes(app: TestApp) {
-    let results = crash_while_forwarding(app, "transacted").await;
+    let results = Box::pin(crash_while_forwarding(app, "transacted")).await;
     assert_eq!(results, (1..=200).filter(|number| *number != 170).collect::<Vec<_>>());
 }
 
 #[corriere::test]
 async fn forwarding_pipeline_loses_nothing_across_crashes(app: TestApp) {
     let mut seen = std::collections::HashSet::new();
-    let mut results = crash_while_forwarding(app, "auto").await;
+    let mut results = Box::pin(crash_while_forwarding(app, "auto")).await;
     results.retain(|number| seen.insert(*number));
     assert_eq!(results, (1..=200).filter(|number| *number != 170).collect::<Vec<_>>());
 }
