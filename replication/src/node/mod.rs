@@ -6,6 +6,7 @@ mod leader;
 mod membership;
 mod retention;
 mod service;
+mod succession;
 
 use std::convert::Infallible;
 use std::fmt;
@@ -63,6 +64,8 @@ struct Context {
     running: OnceLock<Running>,
     /// When a leader last reached this node.
     last_contact: Mutex<Option<Instant>>,
+    /// Signals that a connection from a leader has ended.
+    leader_disconnected: Notify,
 }
 
 struct Running {
@@ -113,6 +116,7 @@ impl Node {
             storage: OnceLock::new(),
             running: OnceLock::new(),
             last_contact: Mutex::default(),
+            leader_disconnected: Notify::new(),
         });
         let ((requests, receiver), finished) = (mpsc::unbounded_channel(), Failure::default());
         let shared = (Arc::clone(&context), finished.clone());
@@ -251,6 +255,7 @@ impl Context {
             result = leader::serve(self, running, requests) => result,
             never = leader::watch_disk(running, &is_silent) => match never {},
             result = discovery::watch_peers(self, running, is_founder) => result,
+            result = succession::watch_leader(self, running) => result,
             result = membership::promote_learners(self, running) => result,
             result = retention::purge_log(running, self.options.retained_log_bytes) => result,
         }

@@ -97,7 +97,12 @@ async fn serve(
     };
     match greeted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         // The caller reports why an established connection failed.
-        Ok(Some(mut session)) => while session.answer(&context).await.is_ok() {},
+        Ok(Some(mut session)) => {
+            while session.answer(&context).await.is_ok() {}
+            if session.has_led {
+                context.leader_disconnected.notify_one();
+            }
+        }
         Ok(None) => {}
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             context.warnings.log("rejected a replication connection", &error);
@@ -128,6 +133,7 @@ async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> 
         connection,
         credentials,
         is_member: hello.target.is_some(),
+        has_led: false,
         snapshot: None,
     }))
 }
@@ -156,6 +162,8 @@ struct Caller {
     credentials: Credentials,
     /// Whether the caller belongs to this cluster and has addressed this node.
     is_member: bool,
+    /// Whether the caller has sent entries or a heartbeat.
+    has_led: bool,
     snapshot: Option<Incoming>,
 }
 
@@ -188,6 +196,7 @@ impl Caller {
         let raft = &running.raft;
         match request {
             RaftRequest::Append(request) => {
+                self.has_led = true;
                 // While the disk hangs, each of the leader's attempts would leave a connection open.
                 let response = timeout(IDLE_TIMEOUT, raft.append_entries(request)).await?;
                 if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
