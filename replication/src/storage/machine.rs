@@ -320,7 +320,9 @@ impl RaftStateMachine<Types> for Machine {
             operations.push(set_integer(APPLIED, state.index));
             journal::write(&self.journal(), operations).await?;
             *self.0.summary.lock() = state.summary();
-            responders.into_iter().for_each(|responder| responder.send(()));
+            for responder in responders {
+                responder.send(());
+            }
         }
         Ok(())
     }

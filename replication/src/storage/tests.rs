@@ -189,7 +189,7 @@ async fn corrupt_or_missing_files_prevent_startup() {
         let contents = original.contents(&path);
         let is_body = |window: &[u8]| window[0] != 0 && window.iter().all(|byte| *byte == window[0]);
         let is_data = path.extension().is_some_and(|it| it == "journal" || it == "large");
-        if let Some(offset) = contents.windows(64).position(is_body).filter(|_| is_data) {
+        if is_data && let Some(offset) = contents.windows(64).position(is_body) {
             let files = original.crash(CrashMode::Process);
             files.flip(&path, offset as u64 + 32, 0);
             assert_damaged(&files, &format!("flipped bit in {}", path.display())).await;
