@@ -30,7 +30,7 @@ impl Server {
         let broker = start_unique_broker(config, Arc::new(MemoryStore), clock.clone());
         let mut protocols = Protocols::default();
         protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
-        protocols.add(|broker, _, options| corriere_stomp::WebSocket::new(broker, options));
+        protocols.add(|broker, _, options| corriere_amqp::Amqp::new(broker, options));
         protocols.add(|broker, _, options| corriere_http::Http::new(broker, options));
         let context = BrokerContext { provider: Arc::new(broker.clone()), name: "test".into(), network };
         let listener = protocols.bind(&format!("{scheme}://127.0.0.1:0?{options}"), &context).await.unwrap();

@@ -6,14 +6,15 @@ use async_trait::async_trait;
 use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
 use corriere_core::url_option::UrlOption;
 use corriere_net::{
-    BrokerContext, CLOSE_LINGER, Client, ListenOptions, Protocol, Stream, Upstream, inbound_channel,
+    BrokerContext, CLOSE_LINGER, Client, ListenOptions, Protocol, Stream, Upstream, WebSocketMessage,
+    inbound_channel,
 };
 use fe2o3_amqp_types::definitions::{self, AmqpError, ErrorCondition, Fields};
 use fe2o3_amqp_types::performatives::{ChannelMax, Close, MaxFrameSize, Open};
 use serde_amqp::Value;
 use tokio::time::timeout;
 
-use crate::codec::{MAX_FRAME_BYTES, has_symbol, symbols};
+use crate::codec::{FrameKind, MAX_FRAME_BYTES, has_symbol, symbols};
 use crate::connection::{Connection, MAX_CHANNEL, SHARED_SUBSCRIPTIONS};
 use crate::error::{Condition, Error};
 use crate::handshake::Handshake;
@@ -131,6 +132,16 @@ impl Protocol for Amqp {
     const SCHEMES: &'static [&'static str] = &["amqp", "amqp+nio"];
     const TLS_SCHEMES: &'static [&'static str] = &["amqps", "amqp+ssl", "amqp+nio+ssl"];
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<AmqpOptions>>] = URL_OPTIONS;
+    /// The second name comes from a draft of the WebSocket binding, and some clients offer only that one.
+    const SUBPROTOCOLS: &'static [&'static str] = &["amqp", "AMQPWSB10"];
+
+    /// The WebSocket binding gives a protocol header a message of its own. Frames may be divided anywhere.
+    fn first_websocket_message(output: &[u8]) -> WebSocketMessage {
+        if output.starts_with(b"AMQP") {
+            return WebSocketMessage::Binary(FrameKind::Amqp.protocol_header().len());
+        }
+        WebSocketMessage::binary(output)
+    }
 
     async fn serve(self: Arc<Self>, stream: Stream, client: Arc<Client>) {
         let (mut handshake, (sink, inbound)) = (self.handshake(stream), inbound_channel());

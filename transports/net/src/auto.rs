@@ -26,6 +26,10 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// The dyn-compatible subset of [`Protocol`].
 pub(crate) trait Handler: Send + Sync {
     fn name(&self) -> &'static str;
+    #[cfg(feature = "websocket")]
+    fn subprotocols(&self) -> &'static [&'static str];
+    #[cfg(feature = "websocket")]
+    fn first_message(&self) -> fn(&[u8]) -> crate::WebSocketMessage;
     fn serve_boxed(self: Arc<Self>, stream: Stream, client: Arc<Client>) -> Task;
     fn reject_boxed(self: Arc<Self>, stream: Stream, reason: String) -> Task;
 }
@@ -33,6 +37,16 @@ pub(crate) trait Handler: Send + Sync {
 impl<P: Protocol> Handler for P {
     fn name(&self) -> &'static str {
         P::NAME
+    }
+
+    #[cfg(feature = "websocket")]
+    fn subprotocols(&self) -> &'static [&'static str] {
+        P::SUBPROTOCOLS
+    }
+
+    #[cfg(feature = "websocket")]
+    fn first_message(&self) -> fn(&[u8]) -> crate::WebSocketMessage {
+        P::first_websocket_message
     }
 
     fn serve_boxed(self: Arc<Self>, stream: Stream, client: Arc<Client>) -> Task {

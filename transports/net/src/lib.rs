@@ -8,7 +8,8 @@
 //! a listen URL, and implements `auto://`. The [`driver`] performs the socket I/O of a connection.
 //!
 //! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `oidc` and `ldap`
-//! features add those login methods. The `web` feature adds the code that STOMP, WebSocket and HTTP share.
+//! features add those login methods. The `web` feature adds the code that STOMP, WebSocket and HTTP share. The
+//! `websocket` feature adds `ws://` and `wss://`, which carry every protocol that has [`Protocol::SUBPROTOCOLS`].
 
 mod auto;
 mod bind_error;
@@ -34,6 +35,8 @@ mod upstream;
 mod user_id;
 #[cfg(feature = "web")]
 pub mod web;
+#[cfg(feature = "websocket")]
+mod websocket;
 
 pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
@@ -44,10 +47,13 @@ pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions};
-pub use protocol::{ListenOptions, Protocol};
+pub use protocol::{ListenOptions, Protocol, WebSocketMessage};
 pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
 pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
 #[doc(hidden)]
 pub use user_id::set_user_id;
+#[cfg(feature = "websocket")]
+#[doc(hidden)]
+pub use websocket::fuzz_websocket;

@@ -23,6 +23,16 @@ pub trait Protocol: Send + Sync + 'static {
     /// The protocol-specific URL options. They are accepted in addition to the options common to all
     /// listeners.
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<Self::Options>>];
+    /// The WebSocket subprotocols that select the protocol on a `ws://` listener, most preferred first. Requires the
+    /// `websocket` feature. [`Protocol::serve`] then gets a stream that hides the WebSocket framing. Default: none.
+    const SUBPROTOCOLS: &'static [&'static str] = &[];
+
+    /// Returns the part of `output` that forms the next WebSocket message. `output` is the unsent rest of a write,
+    /// and is never empty. By default, messages are binary and need not end where the protocol's frames do.
+    #[must_use]
+    fn first_websocket_message(output: &[u8]) -> WebSocketMessage {
+        WebSocketMessage::binary(output)
+    }
 
     /// Serves a client until it disconnects, [`Client::eviction`] is notified or [`Client::stopping`] becomes
     /// `true`. The listener drops the future if the client does not authenticate in time, or if the shutdown
@@ -32,6 +42,23 @@ pub trait Protocol: Send + Sync + 'static {
     /// Rejects a client because a connection limit has been reached, and sends `reason` as the error message.
     /// Implementations must apply their own timeout.
     async fn reject(self: Arc<Self>, stream: Stream, reason: String);
+}
+
+/// The type of a WebSocket message, and its length in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WebSocketMessage {
+    /// A text message. Browsers close the connection if it is not valid UTF-8.
+    Text(usize),
+    /// A binary message.
+    Binary(usize),
+}
+
+impl WebSocketMessage {
+    /// Returns a binary message with as much of `output` as every client accepts. Some stop at 64 KiB.
+    #[must_use]
+    pub fn binary(output: &[u8]) -> Self {
+        Self::Binary(output.len().min(32 * 1024))
+    }
 }
 
 /// The options of a listen URL.

@@ -18,7 +18,7 @@ use crate::network::Network;
 use crate::protocol::Protocol;
 
 /// How long a listener waits for its connections to close when it stops.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The broker to which a network listener connects its clients.
 #[derive(Clone, Debug)]
@@ -32,10 +32,10 @@ pub struct BrokerContext {
 }
 
 /// The wire protocols that a broker offers. The scheme of a listen URL selects one of the protocols, and the
-/// scheme `auto` offers all of them on one port.
+/// scheme `auto` offers all of them on one port. The scheme `ws` offers those that have a WebSocket subprotocol.
 #[derive(Default)]
 pub struct Protocols {
-    factories: Vec<Box<dyn Factory>>,
+    factories: Vec<Arc<dyn Factory>>,
     /// The schemes that are missing from this build, each with the Cargo feature that provides it.
     disabled: Vec<(&'static str, &'static str)>,
 }
@@ -44,7 +44,7 @@ impl Protocols {
     /// Adds a protocol. Each listener that uses the protocol calls `create` to build its protocol handler,
     /// passing the broker, the bound URL and the parsed URL options.
     pub fn add<P: Protocol>(&mut self, create: fn(BrokerContext, &str, P::Options) -> P) {
-        self.factories.push(Box::new(TypedFactory(create)));
+        self.factories.push(Arc::new(TypedFactory(create)));
     }
 
     /// Records that `schemes` require a Cargo feature that is disabled, so that errors can name the feature.
@@ -80,15 +80,29 @@ impl Protocols {
         }
     }
 
-    fn select(&self, url: &str) -> Result<Selection<'_>, BindError> {
+    /// Returns the protocols whose names pass `is_enabled`. WebSocket carries only the other enabled protocols.
+    fn enabled(&self, is_enabled: impl Fn(&str) -> bool) -> Vec<Arc<dyn Factory>> {
+        let mut enabled = self.factories.clone();
+        enabled.retain(|factory| is_enabled(factory.name()));
+        #[cfg(feature = "websocket")]
+        if let Some(websocket) = crate::websocket::factory(&enabled)
+            && is_enabled(websocket.name())
+        {
+            enabled.push(websocket);
+        }
+        enabled
+    }
+
+    fn select(&self, url: &str) -> Result<Selection, BindError> {
         if let Some(url) = redact_user_info(url) {
             return Err(BindError::UserInfo { url });
         }
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let url = address.to_owned();
         let Some((scheme, _)) = address.split_once("://") else { return Err(BindError::Address { url }) };
-        if let Some(factory) = self.factories.iter().find(|factory| factory.schemes().contains(&scheme)) {
-            return Ok(Selection::Single(&**factory));
+        let factories = self.enabled(|_| true);
+        if let Some(factory) = factories.iter().find(|factory| factory.schemes().contains(&scheme)) {
+            return Ok(Selection::Single(Arc::clone(factory)));
         }
         if schemes::<Auto>().contains(&scheme) {
             return self.select_auto(address, query);
@@ -97,23 +111,24 @@ impl Protocols {
         {
             return Err(BindError::Feature { url, feature });
         }
-        let known = self.factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>());
+        let known = factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>());
         Err(BindError::Scheme { url, scheme: scheme.to_owned(), nearest: nearest(scheme, known) })
     }
 
     /// Configures the protocols of an `auto://` listener. Each URL option goes to every protocol that
     /// supports it, and any other option goes to the listener itself.
-    fn select_auto(&self, address: &str, query: &str) -> Result<Selection<'_>, BindError> {
-        let own = filter_query(query, |name| !self.factories.iter().any(|factory| factory.has_option(name)));
-        let mut enabled: Vec<_> = self.factories.iter().collect();
+    fn select_auto(&self, address: &str, query: &str) -> Result<Selection, BindError> {
+        let mut enabled = self.enabled(|_| true);
+        let own = filter_query(query, |name| !enabled.iter().any(|factory| factory.has_option(name)));
         if let Some(names) = ListenUrl::<Auto>::parse_options(address, &own)?.protocol.protocols {
-            enabled.retain(|factory| names.iter().any(|name| name.eq_ignore_ascii_case(factory.name())));
+            enabled = self.enabled(|protocol| names.iter().any(|name| name.eq_ignore_ascii_case(protocol)));
             if enabled.len() != names.len() {
                 return Err(BindError::Options(UrlOptionError::Value {
                     url: address.to_owned(),
                     option: "auto.protocols",
                     value: names.join(","),
-                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,http`",
+                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,http`; \
+                               `websocket` also needs a protocol to carry",
                 }));
             }
         }
@@ -133,19 +148,21 @@ impl fmt::Debug for Protocols {
     }
 }
 
-enum Selection<'a> {
-    Single(&'a dyn Factory),
+enum Selection {
+    Single(Arc<dyn Factory>),
     Auto { url: String, constructors: Vec<Constructor> },
 }
 
 /// Creates a protocol handler, given the broker and the URL to which the listening socket is bound.
-type Constructor = Box<dyn FnOnce(BrokerContext, &str) -> Arc<dyn Handler> + Send>;
+pub(crate) type Constructor = Box<dyn FnOnce(BrokerContext, &str) -> Arc<dyn Handler> + Send>;
 
 /// A type-erased factory for one protocol.
 #[async_trait]
-trait Factory: Send + Sync {
+pub(crate) trait Factory: Send + Sync {
     fn name(&self) -> &'static str;
     fn schemes(&self) -> Vec<&'static str>;
+    #[cfg(feature = "websocket")]
+    fn has_subprotocols(&self) -> bool;
     fn has_option(&self, name: &str) -> bool;
     fn validate(&self, url: &str, network: &Network) -> Vec<BindError>;
     fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError>;
@@ -162,6 +179,11 @@ impl<P: Protocol> Factory for TypedFactory<P> {
 
     fn schemes(&self) -> Vec<&'static str> {
         schemes::<P>()
+    }
+
+    #[cfg(feature = "websocket")]
+    fn has_subprotocols(&self) -> bool {
+        !P::SUBPROTOCOLS.is_empty()
     }
 
     fn has_option(&self, name: &str) -> bool {
@@ -183,11 +205,11 @@ impl<P: Protocol> Factory for TypedFactory<P> {
     }
 }
 
-fn schemes<P: Protocol>() -> Vec<&'static str> {
+pub(crate) fn schemes<P: Protocol>() -> Vec<&'static str> {
     [P::SCHEMES, P::TLS_SCHEMES].concat()
 }
 
-fn filter_query(query: &str, keep: impl Fn(&str) -> bool) -> String {
+pub(crate) fn filter_query(query: &str, keep: impl Fn(&str) -> bool) -> String {
     let pairs = query.split('&').filter(|pair| keep(pair.split_once('=').map_or(pair, |(name, _)| name)));
     pairs.collect::<Vec<_>>().join("&")
 }

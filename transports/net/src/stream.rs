@@ -1,4 +1,4 @@
-//! A byte stream that hides whether the connection uses TLS.
+//! A byte stream that hides whether the connection uses TLS or WebSocket.
 
 use std::io::{self, Cursor, IoSlice};
 use std::pin::Pin;
@@ -16,7 +16,7 @@ pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
 /// The write half of a [`Stream`]. Written bytes may stay buffered until the caller flushes them.
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
-/// A TCP connection, with or without TLS.
+/// A TCP connection, with or without TLS and WebSocket framing.
 #[derive(Debug)]
 pub struct Stream {
     transport: Transport,
@@ -29,6 +29,8 @@ enum Transport {
     Tcp(TcpStream),
     #[cfg(feature = "tls")]
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
+    #[cfg(feature = "websocket")]
+    WebSocket(Box<crate::websocket::Framed>),
 }
 
 impl From<TcpStream> for Stream {
@@ -41,6 +43,18 @@ impl Stream {
     #[cfg(feature = "tls")]
     pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
         Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
+    }
+
+    #[cfg(feature = "websocket")]
+    pub(crate) fn from_websocket(framed: crate::websocket::Framed) -> Self {
+        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
+    }
+
+    /// Returns whether the bytes travel in WebSocket messages.
+    #[cfg(feature = "websocket")]
+    #[must_use]
+    pub fn is_websocket(&self) -> bool {
+        matches!(self.transport, Transport::WebSocket(_))
     }
 
     /// Returns the DER encoding of the peer's certificate, which the handshake has verified.
@@ -76,6 +90,8 @@ impl Stream {
             Transport::Tcp(socket) => socket.set_nodelay(no_delay),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => stream.get_ref().0.set_nodelay(no_delay),
+            #[cfg(feature = "websocket")]
+            Transport::WebSocket(framed) => framed.inner().set_nodelay(no_delay),
         }
     }
 
@@ -88,11 +104,16 @@ impl Stream {
                 (Box::new(Cursor::new(self.unread).chain(read)), Box::new(write))
             }
             #[cfg(feature = "tls")]
-            Transport::Tls(_) => {
-                let (read, write) = tokio::io::split(self);
-                (Box::new(read), Box::new(write))
-            }
+            Transport::Tls(_) => self.split_with_lock(),
+            #[cfg(feature = "websocket")]
+            Transport::WebSocket(_) => self.split_with_lock(),
         }
+    }
+
+    #[cfg(any(feature = "tls", feature = "websocket"))]
+    fn split_with_lock(self) -> (ReadHalf, WriteHalf) {
+        let (read, write) = tokio::io::split(self);
+        (Box::new(read), Box::new(write))
     }
 
     fn writer(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
@@ -100,6 +121,8 @@ impl Stream {
             Transport::Tcp(socket) => Pin::new(socket),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => Pin::new(stream),
+            #[cfg(feature = "websocket")]
+            Transport::WebSocket(framed) => Pin::new(framed),
         }
     }
 }
@@ -124,6 +147,8 @@ impl AsyncRead for Stream {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 result => result,
             }),
+            #[cfg(feature = "websocket")]
+            Transport::WebSocket(framed) => Pin::new(framed).poll_read(cx, buffer),
         }
     }
 }

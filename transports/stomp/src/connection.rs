@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use corriere_core::Clock;
 use corriere_core::provider::{Confirmation, Receipt};
-use corriere_net::driver::{self, Cost, Driver, Event, Output, Pending, Writer};
+use corriere_net::driver::{self, Cost, Demand, Driver, Event, Output, Pending, Writer};
 use corriere_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
-use crate::codec::websocket::{Control, NORMAL_CLOSURE};
-use crate::codec::{Encoder, Frame, Framing};
+use crate::codec::{Encoder, Frame};
 use crate::error::{Error, Result};
 use crate::handshake;
 use crate::input::Input;
@@ -19,18 +18,13 @@ use crate::options::StompOptions;
 use crate::receipts::{Receipts, Request};
 use crate::session::Session;
 
-pub(crate) async fn serve(
-    broker: &BrokerContext,
-    options: &StompOptions,
-    stream: Stream,
-    framing: Framing,
-    client: &Client,
-) {
+pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream: Stream, client: &Client) {
     // The writer batches frames itself. If the socket is broken, the first read reports it.
     let _ = stream.set_nodelay(true);
+    let mut encoder = Encoder::new();
+    encoder.adds_line_feed = !stream.is_websocket();
     let (read, write) = stream.into_split();
-    let (mut input, mut writer, mut encoder) =
-        (Input::new(read, framing), Writer::new(write), Encoder::new(framing));
+    let (mut input, mut writer) = (Input::new(read), Writer::new(write));
     let (limits, (sink, inbound)) = (broker.network.limits(), inbound_channel());
     let accepted =
         Box::pin(handshake::accept(broker, options, client, &mut input, &mut writer, &mut encoder, sink))
@@ -46,7 +40,6 @@ pub(crate) async fn serve(
                 client,
             };
             let result = connection.run(&mut input, inbound).await;
-            input.discard_frames();
             connection.driver.stop_reading(&mut input.reader);
             let finished = connection.finish(broker.provider.clock(), result.is_err()).await;
             result.and_then(|receipt| finished.map(|()| receipt))
@@ -66,7 +59,6 @@ pub(crate) async fn serve(
             encoder.error(&error);
         }
     }
-    encoder.control(Control::Close, &NORMAL_CLOSURE);
     driver::close(input.reader, writer, encoder.buffer, limits.close_linger).await;
 }
 
@@ -100,22 +92,17 @@ impl Connection<'_> {
                 self.submit(&frame, raw.size()).await.map_err(|error| error.with_receipt(receipt))?;
                 self.confirm_completed()?;
             }
-            if input.is_closed() {
-                return input.check_disconnect(&driver::Error::Closed).map(|()| None);
-            }
             while let Ok(item) = inbound.try_recv() {
                 self.session.receive(item)?;
             }
             if self.writer.is_idle() {
-                if let Some(payload) = input.take_ping() {
-                    self.encoder.control(Control::Pong, &payload);
-                }
                 self.session.report_written();
                 self.session.encode_deliveries(self.encoder, self.writer);
                 self.writer.start_batch(&mut self.encoder.buffer);
             }
 
-            let (demand, output) = (input.demand(), Output::Writer(self.writer, &mut self.encoder.buffer));
+            let demand = Demand::Input { assembled: 0 };
+            let output = Output::Writer(self.writer, &mut self.encoder.buffer);
             let has_unacked = || self.session.has_unacked();
             tokio::select! {
                 error = &mut interruption => return Err(error),
@@ -126,9 +113,8 @@ impl Connection<'_> {
                         self.confirm_completed()?;
                     }
                     Ok(Event::HeartbeatDue) => self.encoder.heartbeat(),
-                    Ok(Event::Idle) => input.free_spare_memory(),
                     // A client that cannot be written to may have sent messages that the broker has not read yet.
-                    Ok(Event::Input | Event::Writable) | Err(driver::Error::Write(_)) => {}
+                    Ok(Event::Input | Event::Writable | Event::Idle) | Err(driver::Error::Write(_)) => {}
                     Err(error) => return input.check_disconnect(&error).map(|()| None),
                 },
             }

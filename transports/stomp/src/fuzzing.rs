@@ -1,9 +1,8 @@
-//! The entry points of the fuzz targets. The first input byte selects the version and the read size.
+//! The entry point of the fuzz target. The first input byte selects the version and the read size.
 
 use bytes::BytesMut;
 
-use crate::codec::websocket::PayloadDecoder;
-use crate::codec::{Encoder, FrameDecoder, Framing, RawFrame, Version};
+use crate::codec::{Encoder, FrameDecoder, RawFrame, Version, first_frame};
 use crate::message;
 
 /// Decodes STOMP frames and converts them to messages.
@@ -18,9 +17,10 @@ pub fn fuzz(data: &[u8]) {
     for raw in frames {
         let version = Version::ALL[usize::from(choice % 3)];
         let Ok(message) = raw.parse(version).and_then(|frame| message::decode(&frame)) else { continue };
-        let mut encoder = Encoder::new(Framing::Plain);
+        let mut encoder = Encoder::new();
         encoder.version = Version::V1_2;
         message::encode(encoder.frame("MESSAGE"), &message, 1);
+        assert_eq!(first_frame(&encoder.buffer), encoder.buffer.strip_suffix(b"\n"));
         // The added headers and escapes can push a large frame over the limits.
         if raw.size() < 2_000 {
             let [raw] = &split(&encoder.buffer, usize::MAX)[..] else { panic!("expected exactly one frame") };
@@ -42,22 +42,4 @@ fn split(input: &[u8], read_bytes: usize) -> Vec<RawFrame> {
         }
     }
     frames
-}
-
-/// Fuzzes the decoder that extracts the payload from WebSocket frames.
-///
-/// # Panics
-/// Panics if the decoded payload depends on how the input is split into reads.
-pub fn fuzz_websocket(data: &[u8]) {
-    let Some((&choice, input)) = data.split_first() else { return };
-    let decode = |read_bytes| {
-        let (mut decoder, mut buffer, mut payload) =
-            (PayloadDecoder::default(), BytesMut::new(), BytesMut::new());
-        let result = input.chunks(read_bytes).try_for_each(|chunk| {
-            buffer.extend_from_slice(chunk);
-            decoder.decode(&mut buffer, &mut payload)
-        });
-        (result, payload, decoder.ping, decoder.is_closed)
-    };
-    assert_eq!(decode(usize::MAX), decode(usize::from(choice) + 1));
 }

@@ -1,7 +1,7 @@
 //! The server side of STOMP 1.0, 1.1 and 1.2, over TCP and over WebSocket, with ActiveMQ's extensions.
 //!
 //! Applications enable the `stomp` feature of `corriere` and add a `stomp://` or `ws://` URL to
-//! `broker.listen`. The protocols can also be bound directly:
+//! `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run
 //! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
@@ -31,6 +31,6 @@ mod receipts;
 mod session;
 
 #[doc(hidden)]
-pub use fuzzing::{fuzz, fuzz_websocket};
+pub use fuzzing::fuzz;
 pub use options::StompOptions;
-pub use protocol::{Stomp, WebSocket};
+pub use protocol::Stomp;

@@ -4,7 +4,6 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use corriere_core::url_option::{UrlOption, milliseconds};
-use corriere_net::web::AllowedOrigins;
 use corriere_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings for accepting STOMP connections, parsed from the listen URL.
@@ -16,7 +15,6 @@ pub struct StompOptions {
     pub(crate) default_heartbeat: Heartbeat,
     /// The number of heartbeat intervals after which an inactive client is disconnected.
     pub(crate) grace_multiplier: f64,
-    pub(crate) allowed_origins: AllowedOrigins,
 }
 
 impl Default for StompOptions {
@@ -26,7 +24,6 @@ impl Default for StompOptions {
             connect_timeout: Duration::from_secs(30),
             default_heartbeat: Heartbeat::default(),
             grace_multiplier: 2.0,
-            allowed_origins: AllowedOrigins::default(),
         }
     }
 }
@@ -59,15 +56,7 @@ impl FromStr for Heartbeat {
     }
 }
 
-/// The URL options of a STOMP listener that does not use WebSocket. These are `WEBSOCKET_OPTIONS` without
-/// `allowedOrigins`.
-pub(crate) const PLAIN_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = WEBSOCKET_OPTIONS.split_at(1).1;
-
-pub(crate) const WEBSOCKET_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = &[
-    UrlOption {
-        name: "allowedOrigins",
-        set: |options, value| value.parse().map(|origins| options.protocol.allowed_origins = origins),
-    },
+pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = &[
     UrlOption {
         name: "wireFormat.maxFrameSize",
         set: |options, value| {

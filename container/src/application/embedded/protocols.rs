@@ -56,10 +56,7 @@ pub(super) fn enabled() -> Protocols {
     });
 
     #[cfg(feature = "stomp")]
-    {
-        protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
-        protocols.add(|broker, _, options| corriere_stomp::WebSocket::new(broker, options));
-    }
+    protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
     #[cfg(not(feature = "stomp"))]
     protocols.add_disabled("stomp", &["stomp", "ws", "wss"]);
 

@@ -2,16 +2,22 @@
 
 use std::fmt::{self, Display, Write};
 
+use memchr::{memchr, memmem};
+
 use super::frame::Version;
-use super::websocket::{self, Control, Data, OpCode};
 use crate::error::Error;
 
-/// The way in which STOMP frames are carried on the socket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Framing {
-    Plain,
-    /// The broker sends each STOMP frame as one WebSocket message.
-    WebSocket,
+/// Returns the first frame or heartbeat in the output of an [`Encoder`].
+pub(crate) fn first_frame(output: &[u8]) -> Option<&[u8]> {
+    if output.starts_with(b"\n") {
+        return output.get(..1);
+    }
+    let mut end = memmem::find(output, b"\n\n")? + 2;
+    let mut lines = output[..end].split(|byte| *byte == b'\n');
+    if let Some(length) = lines.find_map(|line| line.strip_prefix(b"content-length:")) {
+        end = end.checked_add(str::from_utf8(length).ok()?.parse().ok()?)?;
+    }
+    output.get(..=end + memchr(0, output.get(end..)?)?)
 }
 
 #[derive(Debug)]
@@ -20,20 +26,21 @@ pub(crate) struct Encoder {
     /// The STOMP version, which determines how headers are escaped. It stays at 1.0 (no escaping) until the
     /// `CONNECTED` frame has been encoded, because that frame's headers must not be escaped.
     pub(crate) version: Version,
-    framing: Framing,
+    /// Whether a line feed follows each frame. STOMP allows that, and clients that were written for ActiveMQ wait
+    /// for it, except over WebSocket.
+    pub(crate) adds_line_feed: bool,
 }
 
 impl Encoder {
-    pub(crate) fn new(framing: Framing) -> Self {
-        Self { buffer: Vec::new(), version: Version::V1_0, framing }
+    pub(crate) fn new() -> Self {
+        Self { buffer: Vec::new(), version: Version::V1_0, adds_line_feed: true }
     }
 
     /// Starts a frame, which the caller must complete with [`FrameBuilder::finish`].
     pub(crate) fn frame(&mut self, command: &str) -> FrameBuilder<'_> {
-        let start = self.buffer.len();
         self.buffer.extend_from_slice(command.as_bytes());
         self.buffer.push(b'\n');
-        FrameBuilder { encoder: self, start }
+        FrameBuilder { encoder: self }
     }
 
     pub(crate) fn receipt(&mut self, id: &str) {
@@ -52,31 +59,12 @@ impl Encoder {
 
     pub(crate) fn heartbeat(&mut self) {
         self.buffer.push(b'\n');
-        self.end_message(self.buffer.len() - 1);
-    }
-
-    /// Appends a WebSocket control frame. Does nothing on a plain connection.
-    pub(crate) fn control(&mut self, control: Control, payload: &[u8]) {
-        if self.framing == Framing::WebSocket {
-            let start = self.buffer.len();
-            self.buffer.extend_from_slice(payload);
-            websocket::insert_header(&mut self.buffer, start, OpCode::Control(control));
-        }
-    }
-
-    fn end_message(&mut self, start: usize) {
-        if self.framing == Framing::WebSocket {
-            // Browsers close the connection if a text message is not valid UTF-8.
-            let data = if str::from_utf8(&self.buffer[start..]).is_ok() { Data::Text } else { Data::Binary };
-            websocket::insert_header(&mut self.buffer, start, OpCode::Data(data));
-        }
     }
 }
 
 #[must_use = "a frame must be completed with `finish`"]
 pub(crate) struct FrameBuilder<'a> {
     encoder: &'a mut Encoder,
-    start: usize,
 }
 
 impl FrameBuilder<'_> {
@@ -99,15 +87,13 @@ impl FrameBuilder<'_> {
 
     pub(crate) fn finish(self, body: &[u8]) {
         let buffer = &mut self.encoder.buffer;
-        buffer.reserve(body.len() + 3 + websocket::MAX_HEADER_BYTES);
+        buffer.reserve(body.len() + 3);
         buffer.push(b'\n');
         buffer.extend_from_slice(body);
         buffer.push(0);
-        // STOMP allows line feeds between frames, and clients that were written for ActiveMQ wait for one.
-        if self.encoder.framing == Framing::Plain {
+        if self.encoder.adds_line_feed {
             buffer.push(b'\n');
         }
-        self.encoder.end_message(self.start);
     }
 }
 

@@ -5,8 +5,7 @@ mod encoder;
 mod frame;
 #[cfg(test)]
 mod tests;
-pub(crate) mod websocket;
 
 pub(crate) use decoder::FrameDecoder;
-pub(crate) use encoder::{Encoder, FrameBuilder, Framing};
+pub(crate) use encoder::{Encoder, FrameBuilder, first_frame};
 pub(crate) use frame::{Frame, RawFrame, Version};

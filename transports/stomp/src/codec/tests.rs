@@ -1,4 +1,4 @@
-use super::{Encoder, FrameDecoder, Framing, RawFrame, Version};
+use super::{Encoder, FrameDecoder, RawFrame, Version};
 
 fn decode(input: &[u8]) -> RawFrame {
     FrameDecoder::new(1_024).next_frame(&mut input.into()).unwrap().unwrap()
@@ -26,7 +26,7 @@ fn header_cannot_inject_lines_or_frames_in_any_version() {
         (Version::V1_1, "a\\cb:\\c\\\\\\n\r\u{fffd}"),
         (Version::V1_2, "a\\cb:\\c\\\\\\n\\r\u{fffd}"),
     ] {
-        let mut encoder = Encoder::new(Framing::Plain);
+        let mut encoder = Encoder::new();
         encoder.version = version;
         encoder.frame("MESSAGE").header("a:b", ":\\\n\r\0").finish(b"");
         assert_eq!(String::from_utf8(encoder.buffer).unwrap(), format!("MESSAGE\n{expected}\n\n\0\n"));
