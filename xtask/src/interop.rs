@@ -90,6 +90,13 @@ pub(crate) fn install_for_benchmarks(shell: &Shell) -> Result<()> {
     })
 }
 
+/// Installs the JDK and ActiveMQ's client if they are missing.
+pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| {
+        matches!(package, "default-jdk-headless" | "libactivemq-java" | "libslf4j-java")
+    })
+}
+
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
     let missing: Vec<_> = PACKAGES
         .iter()

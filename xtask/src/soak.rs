@@ -6,6 +6,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Args;
 
+use crate::interop;
 use crate::workspace::Workspace;
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
@@ -39,6 +40,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
     let chaos = workspace.test_group("chaos")?;
+    if cluster_faults > 0 {
+        interop::install_java_client(&workspace.shell)?;
+    }
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();

@@ -18,7 +18,7 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// What the consumer has seen and done.
+/// What a consumer has seen and done.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
     Delivered {
@@ -74,12 +74,14 @@ impl History {
             }
         }
         let mut stored = BTreeSet::new();
-        for &(_, _, id) in &replicas[0] {
+        for &(ref queue, _, id) in &replicas[0] {
+            // A Java client sends the duplicates that it recognises there. That must not hide a loss.
+            let is_dead_letter = queue.starts_with("DLQ.");
             if acknowledged.contains(&id) {
                 violations.push(Violation::Resurrected(id));
             } else if !stored.insert(id) {
                 violations.push(Violation::UnflaggedDuplicate(id));
-            } else if seen.insert(id) {
+            } else if !is_dead_letter && seen.insert(id) {
                 order.push(id);
             }
         }
@@ -145,5 +147,7 @@ fn checker_reports_each_kind_of_violation() {
         Violation::Phantom(id(4)),
         Violation::Diverged(1),
     ];
-    assert_eq!(history.check(&[vec![("orders".to_owned(), 1, id(5))], Vec::new()]), expected);
+    let dead_letter = |number| ("DLQ.orders.suppressed-duplicates".to_owned(), number, id(number));
+    let stored = vec![("orders".to_owned(), 1, id(5)), dead_letter(1), dead_letter(3)];
+    assert_eq!(history.check(&[stored, Vec::new()]), expected);
 }

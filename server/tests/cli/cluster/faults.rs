@@ -1,4 +1,4 @@
-//! Injects faults into three processes while clients use them.
+//! Injects faults into three processes while Rust and Java clients use them.
 //!
 //! `CORRIERE_SEED` selects the faults and their victims, and `CORRIERE_FAULTS` is their number.
 
@@ -6,7 +6,8 @@ use std::fs;
 
 use nix::sys::signal::Signal;
 
-use super::history::Id;
+use super::history::{History, Id};
+use super::java::JavaClients;
 use super::members::{Members, NAMES};
 use super::namespaces::{Isolation, Namespaces, enlarge_disk, fill_disk};
 use super::random::{Random, env_u64};
@@ -45,8 +46,39 @@ const NAMESPACE_FAULTS: [Fault; 4] = [
     Fault::Partition { outgoing: false, incoming: true },
 ];
 
+/// The clients in both languages. Each language gets every permit.
+struct AllClients {
+    rust: Clients,
+    java: JavaClients,
+}
+
+impl AllClients {
+    fn start(brokers: &[String]) -> Self {
+        Self { rust: Clients::start(brokers), java: JavaClients::start(brokers) }
+    }
+
+    fn allow(&mut self, count: usize) {
+        self.java.allow(count);
+        self.rust.allow(count);
+    }
+
+    fn outstanding(&mut self) -> usize {
+        self.rust.outstanding().max(self.java.outstanding())
+    }
+
+    fn finish(self) -> History {
+        // Java also sends to the queue that the Rust consumer drains.
+        let java = self.java.finish();
+        let mut history = self.rust.finish();
+        history.sends.extend(java.sends);
+        // Each queue has one consumer, so the order between the languages does not matter.
+        history.events.extend(java.events);
+        history
+    }
+}
+
 #[test]
-#[ignore = "injects faults at random times; run `cargo xtask interop`"]
+#[ignore = "needs Java, and injects faults at random times; run `cargo xtask interop`"]
 fn real_cluster_keeps_its_guarantees_despite_faults() {
     let (mut kinds, name) =
         (PROCESS_FAULTS.to_vec(), "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults");
@@ -65,8 +97,8 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
     let (mut members, mut random) = (Members::new(3, namespaces), Random::new(seed));
     members.start_all();
     members.settle();
-    let mut clients = Clients::start(&members.broker_urls());
-    let archived = clients.archive();
+    let mut clients = AllClients::start(&members.broker_urls());
+    let archived = clients.rust.archive();
     let mut faults = Vec::new();
     for number in 1..=count.unwrap_or(kinds.len() as u64) {
         if faults.is_empty() {
@@ -88,17 +120,17 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
         members.start_all();
         serve(&mut clients);
     }
-    assert_eq!(members.check(clients), [], "seed {seed}");
+    assert_eq!(members.check_history(&clients.finish()), [], "seed {seed}");
 }
 
 #[track_caller]
-fn serve(clients: &mut Clients) {
+fn serve(clients: &mut AllClients) {
     clients.allow(SENDS_PER_STEP);
     wait_until("the cluster serves the clients", || clients.outstanding() == 0);
 }
 
 /// `archived` is a message that every member holds.
-fn inject(members: &mut Members, clients: &mut Clients, archived: Id, fault: Fault, victim: usize) {
+fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: Fault, victim: usize) {
     let others = [(victim + 1) % 3, (victim + 2) % 3];
     let wait_for_another_leader = |members: &Members| {
         wait_until("another member leads", || others.iter().any(|other| members.status(*other).is_leader));

@@ -12,7 +12,7 @@ use nix::unistd::Pid;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tempfile::TempDir;
 
-use super::history::Violation;
+use super::history::{History, Violation};
 use super::namespaces::{Namespaces, mount_disk, unmount_disk};
 use super::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
 use crate::support::corriere;
@@ -215,7 +215,11 @@ impl Members {
 
     /// Drains the queue, kills the members and checks the history.
     pub(super) fn check(&mut self, clients: Clients) -> Vec<Violation> {
-        let history = clients.finish();
+        self.check_history(&clients.finish())
+    }
+
+    /// Kills the members, and checks the history of clients that have finished.
+    pub(super) fn check_history(&mut self, history: &History) -> Vec<Violation> {
         self.settle();
         (0..self.ports.len()).for_each(|index| self.kill(index));
         let read = |index| stored_messages(Arc::new(Disk), &self.store(index));

@@ -4,6 +4,7 @@ mod bridge;
 mod faults;
 #[path = "../../../../replication/tests/cluster/history.rs"]
 mod history;
+mod java;
 mod members;
 mod namespaces;
 #[path = "../../../../tests/src/random.rs"]
