@@ -1,8 +1,9 @@
 //! Limits the connections that have not authenticated yet.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
+use corriere_net::source;
 use tokio::sync::oneshot;
 
 /// Strangers must not use up the file descriptors.
@@ -33,16 +34,10 @@ impl Handshakes {
     }
 }
 
-/// Truncates an IPv6 address to its /64 prefix, because a single host usually controls the whole prefix.
-fn source(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        address @ IpAddr::V4(_) => address,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;

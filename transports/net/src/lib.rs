@@ -28,6 +28,7 @@ mod protocols;
 mod registry;
 #[cfg(feature = "security")]
 pub mod security;
+mod source;
 mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -50,6 +51,7 @@ pub use network::{Network, NetworkOptions};
 pub use protocol::{ListenOptions, Protocol, WebSocketMessage};
 pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
+pub use source::source;
 pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
 #[doc(hidden)]

@@ -19,8 +19,9 @@ use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
 use super::principal::{ANONYMOUS, Permission, Principal};
 use super::rules::{Rule, Rules};
-use super::throttle::{Throttle, source};
+use super::throttle::Throttle;
 use super::users::{User, Users, UsersError, file_error, is_valid_name};
+use crate::source;
 
 /// Maximum number of passwords that may be hashed concurrently. Each hash computation uses one CPU core and
 /// 19 MiB of memory.

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,15 +74,6 @@ impl<K: Eq + Hash> Throttle<K> {
             keys.reserve(retained);
         }
         Arc::clone(keys.entry(key).or_insert_with(|| Arc::new(Mutex::new(Failures { until: now }))))
-    }
-}
-
-/// Returns the throttle key for a client's IP address. IPv6 addresses are truncated to their /64 prefix,
-/// because a single host usually controls the whole prefix.
-pub(super) fn source(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        address @ IpAddr::V4(_) => address,
     }
 }
 

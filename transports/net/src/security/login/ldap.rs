@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{AuthenticationError, ExternalUser, LDAP_PREFIX, LoginSettingError, Validity, is_loopback};
 use crate::security::password::Hash;
-use crate::security::throttle::{Throttle, source};
+use crate::security::throttle::Throttle;
+use crate::source;
 
 const USER_PLACEHOLDER: &str = "{user}";
 const MAX_CONNECTIONS: usize = 8;
