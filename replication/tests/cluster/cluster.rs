@@ -147,7 +147,12 @@ impl Cluster {
     pub(crate) fn crash(&mut self, index: usize, mode: CrashMode) {
         let machine = &mut self.machines[index];
         machine.files = machine.files.crash(mode);
-        if let Some(Process { node, stop, task }) = machine.process.take() {
+        self.kill(index);
+    }
+
+    /// Ends a member's process without a handover.
+    pub(crate) fn kill(&mut self, index: usize) {
+        if let Some(Process { node, stop, task }) = self.machines[index].process.take() {
             drop(stop);
             _ = RUNTIME.block_on(task).unwrap();
             drop(node);
@@ -185,6 +190,12 @@ impl Cluster {
             blocked.extend(outgoing.then(|| (name.clone(), other.clone())));
             blocked.extend(incoming.then(|| (other.clone(), name.clone())));
         }
+    }
+
+    /// Drops the requests between two members.
+    pub(crate) fn separate(&self, first: usize, second: usize) {
+        let [first, second] = [first, second].map(|index| self.machines[index].member.name.clone());
+        self.network.0.lock().unwrap().blocked.extend([(first.clone(), second.clone()), (second, first)]);
     }
 
     pub(crate) fn status(&self, index: usize) -> ClusterStatus {

@@ -141,6 +141,27 @@ fn leader_without_a_majority_stops_its_broker_and_returns_as_a_follower() {
 }
 
 #[test]
+fn follower_replaces_a_dead_leader_without_waiting_for_the_election_timeout() {
+    let (mut cluster, mut clients) = started("succession", 3);
+    let leader = cluster.settle();
+    let (successor, voter) = ((leader + 1) % 3, (leader + 2) % 3);
+    // By its timeout, the successor would neither campaign nor vote before the test gives up.
+    cluster.stop(successor);
+    cluster.options.election_timeout = 3 * DEADLINE;
+    cluster.start(successor);
+    cluster.settle();
+    // The third member misses entries, so it can vote but cannot win, and the vote cannot split.
+    cluster.separate(leader, voter);
+    serve(&mut clients);
+
+    // The other two may have changed roles before they were separated.
+    let leader = [leader, voter].into_iter().max_by_key(|index| cluster.status(*index).applied).unwrap();
+    cluster.kill(leader);
+    wait_until("the successor leads", || cluster.status(successor).is_leader);
+    serve(&mut clients);
+}
+
+#[test]
 fn leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
     let (mut cluster, mut clients) = started("stalled", 3);
     let leader = cluster.settle();
