@@ -15,6 +15,7 @@ use openraft::type_config::alias::SnapshotOf;
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tokio::sync::RwLock;
 
 use super::{Connection, Dialer, IDLE_TIMEOUT, Installation, RaftRequest, Request, Warnings};
 use crate::Member;
@@ -25,6 +26,8 @@ use crate::types::{Lineage, NodeId, Types, Vote, entry_bytes};
 const MIN_BYTES_PER_SECOND: u64 = 2 << 20;
 /// The time that a member gets for the fixed work of one step of a snapshot.
 const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store is not full.
+const MAX_GROWTH_BYTES: u64 = 1 << 30;
 
 /// Creates a [`Peer`] for each member.
 #[derive(Clone)]
@@ -37,6 +40,8 @@ pub(crate) struct Peers {
     pub(crate) warnings: Arc<Warnings>,
     /// While it is set, no entries and no heartbeats are sent.
     pub(crate) is_silent: Arc<AtomicBool>,
+    /// Held for reading during each export. The journal frees space only when there is none.
+    pub(crate) exports: Arc<RwLock<()>>,
 }
 
 pub(crate) struct Peer {
@@ -106,17 +111,29 @@ impl Peer {
         let cluster = cluster.lock().clone();
         let connecting = dialer.connect(&self.member.address, Some((cluster, self.id)));
         self.idle = Some((tokio::time::timeout(*timeout, connecting).await??, Instant::now()));
+        let exports = Arc::clone(&self.peers.exports);
+        let exporting = exports.read().await;
         let (meta, mut outgoing) = machine.export().await?;
         if meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
             return Err(io::Error::other("another member has become the leader"));
         }
         let bytes = outgoing.bytes();
         tracing::info!("sending a snapshot of {bytes} bytes to member `{}`", self.member.name);
+        let (start, used_at_start) = (Instant::now(), machine.journal().used_bytes());
         while let Some(chunk) = outgoing.next_chunk().await? {
+            let growth = machine.journal().used_bytes().saturating_sub(used_at_start);
+            if must_abandon(bytes, start.elapsed(), growth, is_full(machine)) {
+                drop((outgoing, exporting));
+                // Overlapping attempts for two slow members would never let the journal free anything.
+                drop(exports.write().await);
+                return Err(io::Error::other(
+                    "it copies the snapshot too slowly, and the leader needs the space of consumed messages",
+                ));
+            }
             let patience = chunk_timeout(machine, self.peers.timeout);
             self.call::<()>(RaftRequest::SnapshotChunk(chunk), patience).await?;
         }
-        drop(outgoing);
+        drop((outgoing, exporting));
         match self
             .call(RaftRequest::InstallSnapshot(vote, meta), SNAPSHOT_STEP_TIMEOUT + time_for(bytes))
             .await?
@@ -134,10 +151,18 @@ impl Peer {
 /// Returns the time that a member gets for one chunk. The journal frees no space during a snapshot, so while a full
 /// store blocks sends, the member gets only `request_timeout`.
 fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
-    match machine.options().store_limit {
-        Some(limit) if machine.journal().used_bytes() >= limit => request_timeout.min(SNAPSHOT_STEP_TIMEOUT),
-        _ => SNAPSHOT_STEP_TIMEOUT,
-    }
+    if is_full(machine) { request_timeout.min(SNAPSHOT_STEP_TIMEOUT) } else { SNAPSHOT_STEP_TIMEOUT }
+}
+
+/// Returns whether a snapshot of `bytes` must end so that the journal, which has grown by `growth` bytes meanwhile,
+/// can free space. A slow member may take any time while that harms nobody.
+fn must_abandon(bytes: u64, elapsed: Duration, growth: u64, is_full: bool) -> bool {
+    let is_overdue = elapsed > SNAPSHOT_STEP_TIMEOUT + time_for(bytes);
+    is_overdue && (is_full || growth >= MAX_GROWTH_BYTES)
+}
+
+fn is_full(machine: &Machine) -> bool {
+    machine.options().store_limit.is_some_and(|limit| machine.journal().used_bytes() >= limit)
 }
 
 fn time_for(bytes: u64) -> Duration {
@@ -212,6 +237,15 @@ mod tests {
     use super::*;
     use crate::error::Failure;
     use crate::storage::Storage;
+
+    #[test]
+    fn snapshot_is_abandoned_only_if_it_is_overdue_and_the_leader_needs_the_space() {
+        let (bytes, on_time, late) = (200 << 20, Duration::from_secs(130), Duration::from_secs(131));
+        assert!(!must_abandon(bytes, on_time, 8 << 30, true));
+        assert!(!must_abandon(bytes, 100 * late, 1 << 20, false));
+        assert!(must_abandon(bytes, late, 0, true));
+        assert!(must_abandon(bytes, late, 1 << 30, false));
+    }
 
     #[tokio::test]
     async fn stalled_snapshot_is_abandoned_sooner_while_the_store_is_full() {

@@ -244,6 +244,7 @@ impl Context {
             timeout: 5 * election_timeout,
             warnings,
             is_silent: Arc::clone(&is_silent),
+            exports: Arc::default(),
         };
         let config = Arc::new(raft_config(election_timeout)?);
         let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
