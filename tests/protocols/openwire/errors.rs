@@ -195,10 +195,12 @@ async fn broker_ignores_control_commands_and_rejects_invalid_client_commands() {
     peer.request(FlushCommand::default()).await;
     let create = DestinationInfo { destination: Some(queue("orders")), ..Default::default() };
     peer.request(create).await;
+    // A Java client sends this after a failover. An error would reach its `ExceptionListener`.
     peer.send_oneway(Response::default()).await;
-    assert_eq!(peer.expect_error().await.1, "Response is not a valid client command");
     peer.send_oneway(JournalTrace::default()).await;
-    assert_eq!(peer.expect_error().await.0, "java.io.IOException");
+    let (class, message) = peer.expect_error().await;
+    assert_eq!(class, "java.io.IOException");
+    assert_eq!(message, "JournalTrace is not a valid client command");
     peer.session(1).await;
     peer.producer(1, 1).await;
 }

@@ -63,7 +63,8 @@ impl Connection {
             Structure::BrokerInfo(info) if info.network_connection || info.duplex_connection => {
                 return Err(CloseReason::Rejected(Rejection::unsupported("ActiveMQ network connectors")));
             }
-            // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client.
+            // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client. ActiveMQ's failover
+            // transport sends a `Response` when it reconnects during a commit or a rollback.
             Structure::BrokerInfo(_)
             | Structure::BrokerSubscriptionInfo(_)
             | Structure::ConnectionControl(_)
@@ -75,7 +76,8 @@ impl Connection {
             | Structure::MessageDispatchNotification(_)
             | Structure::PartialCommand(_)
             | Structure::ProducerAck(_)
-            | Structure::ReplayCommand(_) => {
+            | Structure::ReplayCommand(_)
+            | Structure::Response(_) => {
                 self.respond_ok(responder);
                 Ok(())
             }
