@@ -128,13 +128,14 @@ impl Session {
         }
     }
 
-    /// Fails everything that has not been confirmed. `reason` is `None` after the store was closed.
-    pub(crate) fn end(&self, reason: Option<&str>) {
-        if let Some(reason) = reason {
+    /// Fails everything that has not been confirmed. `cause` is `None` after the store was closed.
+    pub(crate) fn end(&self, cause: Option<StoreError>) {
+        let mut error = StoreError::Closed;
+        if let Some(cause) = cause {
+            error = StoreError::Failed { reason: cause.to_string().into() };
             // The broker must stop first. It would otherwise deliver the messages whose dispatch marks fail below.
-            self.notify(StoreEvent::Failed(StoreError::Io(reason.to_owned())));
+            self.notify(StoreEvent::Failed(cause));
         }
-        let error = reason.map_or(StoreError::Closed, |reason| StoreError::Failed { reason: reason.into() });
         let (proposed, queue) = {
             let mut state = self.state.lock();
             state.end = Some(error.clone());
@@ -332,6 +333,9 @@ impl MessageStore for ReplicatedStore {
             match &state.end {
                 None => self.0.ended.wait(&mut state),
                 Some(StoreError::Closed) => return Ok(()),
+                Some(_) if state.event == Some(StoreEvent::Failed(StoreError::Deposed)) => {
+                    return Err(StoreError::Deposed);
+                }
                 Some(error) => return Err(error.clone()),
             }
         }

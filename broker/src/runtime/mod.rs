@@ -157,6 +157,13 @@ impl BrokerRuntime {
                 self.post(Input::StoreSpaceAvailable);
             }
             StoreEvent::Reserve { bytes } => self.post(Input::StoreReserve { bytes }),
+            StoreEvent::Failed(StoreError::Deposed) => {
+                let reason = StoreError::Deposed.to_string();
+                tracing::info!(broker = self.name, "{reason}; stopping broker");
+                let mut state = self.lock();
+                self.fail(&mut state, reason);
+                self.run_effects(&mut state);
+            }
             StoreEvent::Failed(error) => self.on_store_failure(&error.to_string()),
         }
     }
@@ -488,8 +495,9 @@ impl Drop for BrokerRuntime {
 }
 
 fn close_store(store: &dyn MessageStore) {
-    if let Err(error) = store.close() {
-        tracing::warn!(%error, "message store was not closed cleanly");
+    match store.close() {
+        Ok(()) | Err(StoreError::Deposed) => {}
+        Err(error) => tracing::warn!(%error, "message store was not closed cleanly"),
     }
 }
 

@@ -632,6 +632,10 @@ pub enum StoreError {
         /// A description of the original error that caused the store to fail.
         reason: Arc<str>,
     },
+    /// The store is replicated, and this member has stopped leading. This is a part of normal operation, and is
+    /// reported only by [`StoreEvent::Failed`] and [`MessageStore::close`]. Batches fail with [`StoreError::Failed`].
+    #[error("this member no longer leads the cluster")]
+    Deposed,
     /// The store was closed or dropped.
     #[error("the store is closed")]
     Closed,

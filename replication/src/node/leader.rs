@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use corriere_broker::journal::JournalStore;
 use corriere_broker::journal::replica::encode_operations;
-use corriere_broker::store::StoreEvent;
+use corriere_broker::store::{StoreError, StoreEvent};
 use openraft::impls::ProgressResponder;
 use openraft::{LogIdOptionExt, ServerState};
 use tokio::sync::mpsc;
@@ -24,7 +24,6 @@ use crate::{Error, ReplicatedStore};
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts for which a leader's disk may hold up a committed entry.
 const STALL_TIMEOUTS: u32 = 4;
-const DEPOSED: &str = "this member no longer leads a majority of the cluster";
 
 /// Answers each request with a store once this node leads, and serves that store until it ends.
 pub(super) async fn serve(
@@ -38,13 +37,22 @@ pub(super) async fn serve(
             () = request.closed() => continue,
         };
         tracing::info!("member `{}` leads the cluster in term {}", context.options.name, leader.term);
-        let mut ending = Ending { session: Arc::new(session), reason: Some("this member has stopped") };
+        let stopped = StoreError::Io("this member has stopped".to_owned());
+        let mut ending = Ending { session: Arc::new(session), cause: Some(stopped) };
         drop(request.send(ReplicatedStore(Arc::clone(&ending.session))));
-        ending.reason = tokio::select! {
-            is_closed = propose_all(running, leader, &ending.session) => (!is_closed).then_some(DEPOSED),
-            () = deposed(running, leader) => Some(DEPOSED),
+        let is_closed = tokio::select! {
+            is_closed = propose_all(running, leader, &ending.session) => is_closed,
+            () = deposed(running, leader) => false,
             never = enforce_limit(running, &ending.session) => match never {},
         };
+        ending.cause = if is_closed { None } else { Some(StoreError::Deposed) };
+        let view = running.view();
+        if view.metrics.vote.leader_id == leader && !view.has_majority() {
+            tracing::warn!(
+                "member `{}` has lost contact with a majority of the cluster",
+                context.options.name
+            );
+        }
     }
     pending().await
 }
@@ -52,12 +60,12 @@ pub(super) async fn serve(
 /// Ends a session when it is dropped, which also happens if the node stops.
 struct Ending {
     session: Arc<Session>,
-    reason: Option<&'static str>,
+    cause: Option<StoreError>,
 }
 
 impl Drop for Ending {
     fn drop(&mut self) {
-        self.session.end(self.reason);
+        self.session.end(self.cause.take());
     }
 }
 

@@ -98,7 +98,7 @@ impl Members {
         self.disk(index).join("local")
     }
 
-    fn log(&self, index: usize) -> PathBuf {
+    pub(super) fn log(&self, index: usize) -> PathBuf {
         self.directory.path().join(format!("{}.log", NAMES[index]))
     }
 

@@ -92,6 +92,25 @@ fn operator_changes_the_members_and_promotes_a_survivor() {
 }
 
 #[test]
+fn handover_is_not_logged_as_a_failure() {
+    let mut members = Members::new(2, None);
+    members.start_all();
+    let paths = [members.log(0), members.log(1)];
+    let logs = || paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap()).concat();
+    wait_until("a broker has handed over", || {
+        let leader = members.settle();
+        // Only the leader's broker opens the admin port.
+        if get(members.ports[leader].admin, "/api/v1/members").is_some() {
+            members.operate("transfer");
+        }
+        logs().contains("waiting until this member leads again")
+    });
+    let logs = logs();
+    assert!(logs.contains("this member no longer leads the cluster; stopping broker"), "{logs}");
+    assert!(!logs.contains("message store failed") && !logs.contains("not closed cleanly"), "{logs}");
+}
+
+#[test]
 fn member_that_waits_for_the_others_exits_successfully_on_sigterm() {
     let mut members = Members::new(2, None);
     members.start(0);
