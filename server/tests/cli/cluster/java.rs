@@ -85,7 +85,7 @@ impl JavaClients {
         let words: Vec<_> = line.split(' ').collect();
         match words.as_slice() {
             ["sent", "confirmed", messages @ ..] => {
-                sends.push((parse_messages(messages), Outcome::Confirmed))
+                sends.push((parse_messages(messages), Outcome::Confirmed));
             }
             ["sent", "failed", messages @ ..] => sends.push((parse_messages(messages), Outcome::Failed)),
             ["sent", "unknown", messages @ ..] => sends.push((parse_messages(messages), Outcome::Unknown)),
