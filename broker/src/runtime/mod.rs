@@ -29,6 +29,7 @@ use corriere_core::{Clock, Destination, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
+use tracing::span::EnteredSpan;
 
 use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
@@ -46,6 +47,11 @@ use work::Work;
 /// The maximum number of sends for which `defer_effects` postpones side effects, such as waking consumers.
 /// When the limit is reached, the sending thread executes the postponed effects itself.
 const MAX_DEFERRED_SENDS: usize = 256;
+/// The number of queued effects at which a send's response waits behind them. Otherwise a fast sender could outrun
+/// the thread that executes its store writes, and every other client would wait for that backlog.
+const MAX_EFFECTS_AHEAD: usize = 2_048;
+/// The most store results that one step applies. A group commit can have hundreds of thousands.
+const MAX_RESULTS_PER_STEP: usize = 1_024;
 
 /// The state shared by all handles and connections of a running broker.
 #[derive(Debug)]
@@ -182,7 +188,7 @@ impl BrokerRuntime {
     }
 
     /// Passes the result of a store batch to the state machine. Results from the same group commit are
-    /// buffered until the last result arrives, and are then applied together.
+    /// buffered until the last result arrives or they fill a step, and are then applied together.
     fn on_batch_completed(&self, batch: BatchId, outcome: Result<(), StoreError>, hint: CompletionHint) {
         if let Err(StoreError::Failed { reason }) = &outcome {
             // Stop the broker now, because the store's failure event may arrive later. Otherwise the machine
@@ -190,7 +196,7 @@ impl BrokerRuntime {
             self.on_store_failure(reason);
         }
         let mut state = self.lock();
-        if hint == CompletionHint::More {
+        if hint == CompletionHint::More && state.completed.len() + 1 < MAX_RESULTS_PER_STEP {
             return state.completed.push((batch, outcome));
         }
         self.step(&mut state, Input::Stored { batch, outcome });
@@ -226,6 +232,7 @@ impl BrokerRuntime {
         if state.stopped.is_some() {
             return;
         }
+        let _span = step_span();
         if let Err(panic) = catch_panic_sync(|| state.step(now, input)) {
             self.fail_after_panic(state, &panic);
         }
@@ -296,10 +303,19 @@ impl BrokerRuntime {
         let request_id = state.next_request_id();
         let now = self.clock.now();
         let (receipt, input) = if completes_immediately(&command) {
-            match catch_panic_sync(|| state.machine.step_deferred(now, connection, request_id, command)) {
-                Ok(Some(confirmation)) => {
+            let span = step_span();
+            let result =
+                catch_panic_sync(|| state.machine.step_deferred(now, connection, request_id, command));
+            drop(span);
+            match result {
+                Ok(Some(confirmation)) if state.work.pending.len() < MAX_EFFECTS_AHEAD => {
                     self.defer_effects(state);
                     return Receipt::ready(Ok(confirmation));
+                }
+                Ok(Some(confirmation)) => {
+                    let (confirmer, receipt) = Receipt::pending();
+                    state.work.pending.push_back(Work::Confirm(confirmer, Ok(confirmation)));
+                    (receipt, Input::Tick)
                 }
                 // The send was blocked or rejected. An empty step collects its effects.
                 Ok(None) => (state.pending.insert_blocked(connection, request_id), Input::Tick),
@@ -469,6 +485,11 @@ impl BrokerRuntime {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
+}
+
+/// Enters the span of one state machine step. The `bystander` benchmark times these spans.
+fn step_span() -> EnteredSpan {
+    tracing::trace_span!("broker_step").entered()
 }
 
 /// Starts the spill store if one is configured. Otherwise disables spilling in `config`.

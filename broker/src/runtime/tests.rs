@@ -1,12 +1,16 @@
 //! White-box tests of the broker runtime.
 
+use std::pin::pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
 
 use corriere_core::provider::{
     AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
 };
-use corriere_core::{ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId};
+use corriere_core::{
+    ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
+};
 
 use super::*;
 use crate::store::MemoryStore;
@@ -130,6 +134,42 @@ async fn timer_fires_while_another_thread_is_blocked_in_an_effect() {
     assert!(is_expired());
     release.send(()).unwrap();
     executor.join().unwrap();
+}
+
+#[test]
+fn response_to_a_send_waits_behind_a_long_effect_queue() {
+    let (runtime, release, executor) = runtime_with_blocked_executor("paced");
+    let connection = ConnectionKey(1);
+    let send_non_persistent = || {
+        let mut command = send(&runtime, "paced", None);
+        if let Command::Send(send) = &mut command {
+            Arc::make_mut(&mut send.message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+        }
+        runtime.submit(connection, command)
+    };
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(matches!(pin!(send_non_persistent()).poll(&mut context), Poll::Ready(Ok(_))));
+    for _ in 0..MAX_EFFECTS_AHEAD {
+        drop(runtime.submit(connection, Command::Recover));
+    }
+    let mut receipt = pin!(send_non_persistent());
+    assert!(receipt.as_mut().poll(&mut context).is_pending());
+    release.send(()).unwrap();
+    executor.join().unwrap();
+    while !runtime.lock().is_idle() {
+        runtime.post(Input::Tick);
+    }
+    assert!(matches!(receipt.poll(&mut context), Poll::Ready(Ok(_))));
+}
+
+#[test]
+fn results_of_a_large_group_commit_take_several_steps() {
+    let runtime =
+        BrokerRuntime::new("group", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
+    for batch in 0..3 * MAX_RESULTS_PER_STEP + 5 {
+        runtime.on_batch_completed(BatchId(batch as u64), Ok(()), CompletionHint::More);
+    }
+    assert_eq!(runtime.lock().completed.len(), 5);
 }
 
 /// A sink that submits commands when its connection is lost.

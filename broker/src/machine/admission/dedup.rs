@@ -8,7 +8,7 @@
 //! if the transaction commits. Silently dropping the resend would lose the message if the transaction rolls
 //! back.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use corriere_core::MessageId;
@@ -30,7 +30,9 @@ pub(crate) enum Original {
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateDetector {
     producers: RecentProducers<Sequences>,
-    in_doubt: HashSet<MessageId, DefaultHashBuilder>,
+    /// The sequence numbers of each producer's sends that are in doubt. A hash table of this size would stall the
+    /// broker each time it grows.
+    in_doubt: BTreeMap<Arc<str>, BTreeSet<u64>>,
     /// The non-transacted messages that the store is currently writing. Each value lists the resends of that
     /// message that are waiting for the write to finish.
     storing: HashMap<MessageId, Vec<SendRequest>, DefaultHashBuilder>,
@@ -48,7 +50,7 @@ impl DuplicateDetector {
     pub(crate) fn find(&self, id: &MessageId) -> Option<Original> {
         if self.producers.get(&id.producer).is_some_and(|stored| stored.contains(id.sequence)) {
             Some(Original::Stored)
-        } else if self.in_doubt.contains(id) {
+        } else if self.in_doubt.get(&id.producer).is_some_and(|it| it.contains(&id.sequence)) {
             Some(Original::InDoubt)
         } else {
             self.storing.contains_key(id).then_some(Original::Storing)
@@ -75,10 +77,16 @@ impl DuplicateDetector {
     }
 
     pub(crate) fn mark_in_doubt<'a>(&mut self, ids: impl IntoIterator<Item = &'a MessageId>) {
-        self.in_doubt.extend(ids.into_iter().cloned());
+        for id in ids {
+            self.in_doubt.entry(Arc::clone(&id.producer)).or_default().insert(id.sequence);
+        }
     }
 
     pub(crate) fn clear_in_doubt(&mut self, id: &MessageId) {
-        self.in_doubt.remove(id);
+        let Some(sequences) = self.in_doubt.get_mut(&id.producer) else { return };
+        sequences.remove(&id.sequence);
+        if sequences.is_empty() {
+            self.in_doubt.remove(&id.producer);
+        }
     }
 }
