@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::broker::{BenchBroker, NAME, connect, queue};
+use super::step_timer::StepTimer;
 use crate::process::memory_mib;
 
 const PAYLOAD_BYTES: usize = 128;
@@ -144,10 +145,12 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
 }
 
 /// Measures the longest round trip of a bystander while another connection commits 250,000 persistent messages, and
-/// while that connection receives a million messages without acknowledging them and then closes.
+/// while that connection receives a million messages without acknowledging them and then closes. Also measures the
+/// longest step of the broker in each phase, including the sends that precede it.
 pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     const COMMITTED: u32 = 250_000;
     const ABANDONED: u32 = 1_000_000;
+    let steps = StepTimer::install()?;
     let running = BenchBroker::start(directory).await?;
     let (connection, queue) = (connect().await?, queue()?);
     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
@@ -158,6 +161,7 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     let probe = Probe::start(&running).await?;
     session.commit().await?;
     let commit_ms = probe.finish().await?;
+    let commit_step_ms = steps.take_longest_ms();
 
     send(&running, (ABANDONED - COMMITTED) / BATCH, false).await?;
     let probe = Probe::start(&running).await?;
@@ -169,15 +173,21 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
         }
     }
     let receive_ms = probe.finish().await?;
+    let receive_step_ms = steps.take_longest_ms();
     let probe = Probe::start(&running).await?;
     connection.close().await?;
     let close_ms = probe.finish().await?;
+    let close_step_ms = steps.take_longest_ms();
     running.stop().await?;
     Ok(json!({
         "commit_ms": commit_ms,
         "receive_ms": receive_ms,
         "close_ms": close_ms,
         "longest_ms": commit_ms.max(receive_ms).max(close_ms),
+        "commit_step_ms": commit_step_ms,
+        "receive_step_ms": receive_step_ms,
+        "close_step_ms": close_step_ms,
+        "longest_step_ms": commit_step_ms.max(receive_step_ms).max(close_step_ms),
     }))
 }
 

@@ -15,6 +15,7 @@ mod scaling;
 mod scheduled;
 mod server;
 mod start;
+mod step_timer;
 mod stomp;
 mod takeover;
 mod wildcards;
