@@ -9,7 +9,7 @@ use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPo
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, ProviderError, SendMessage,
 };
-use corriere_core::{Destination, DestinationPattern, Message, ProducerId};
+use corriere_core::{Destination, DestinationPattern, Message, ProducerId, TransactionId};
 
 use super::harness::*;
 use super::spill::complete_spill;
@@ -259,6 +259,46 @@ fn drop_oldest_policy_evicts_nothing_if_the_new_message_would_still_not_fit() {
     let consumer = harness.consumer(connection, &orders, window(3));
     harness.ack(consumer, 1, 3, AckKind::Standard);
     assert_eq!((harness.pending(&prices), harness.outcome(large)), (vec![2, 3], DONE));
+}
+
+#[test]
+fn drop_oldest_policy_evicts_nothing_for_a_send_whose_transaction_is_rolling_back() {
+    let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
+    (1..=8).for_each(|n| _ = send_bytes(&mut harness, &orders, n, 10_000));
+    (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
+    let connection = harness.connect();
+    harness.begin(connection, 1);
+    // No eviction makes room for the first send. It holds up more sends than the rollback cancels in one step.
+    let mut last = harness.send_in(connection, 1, with_size(non_persistent(&prices, 3), 40_000));
+    for n in 4..2_500 {
+        last = harness.send_in(connection, 1, with_size(non_persistent(&prices, n), 10_000));
+    }
+    harness.submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
+    assert_eq!(harness.outcome(last), None, "one step cancelled all sends");
+    harness.finish_postponed();
+    assert!(matches!(harness.outcome(last), Some(Err(ProviderError::RolledBack { .. }))));
+    assert_eq!(harness.pending(&prices), [1, 2]);
+}
+
+#[test]
+fn drop_oldest_policy_evicts_nothing_for_a_limit_that_is_gone_while_the_store_releases_its_sends() {
+    let full_policy = FullPolicy::DropOldest;
+    let limits = DestinationLimits { memory_limit: Some(50_000), full_policy, ..Default::default() };
+    let (mut harness, prices) = (Harness::with_config(limited(limits)), queue("prices"));
+    send_bytes(&mut harness, &prices, 1, 30_000);
+    send_bytes(&mut harness, &prices, 2, 25_000);
+    harness.step(Input::StoreFull { reason: "all segments are in use".into() });
+    let [first, second, resender] = [harness.connect(), harness.connect(), harness.connect()];
+    let original = message(&queue("orders"), 1);
+    harness.send(resender, original.clone());
+    // Both sends find the limit reached, because they wait in different lanes. One eviction makes room for both.
+    harness.send(first, message(&queue("prices,copies"), 3));
+    harness.send(second, message(&prices, 4));
+    // Duplicates use up the step's budget, and do not start another review.
+    (0..2_500).for_each(|_| _ = harness.send(resender, original.clone()));
+    harness.step(Input::StoreSpaceAvailable);
+    harness.finish_postponed();
+    assert_eq!(harness.pending(&prices), [2, 3, 4]);
 }
 
 #[test]
