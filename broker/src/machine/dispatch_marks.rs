@@ -7,10 +7,12 @@
 //!
 //! Acknowledging a message does not update the bitmap, because recovery ignores messages that have been
 //! removed. Instead, an occasional *sweep* finds the blocks that have no unacknowledged messages and frees
-//! their slots.
+//! their slots. A large sweep takes several steps. Each step does a part of it, so it needs no timer: without
+//! steps, no slots are needed either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::clients::Clients;
 use super::ids::{BatchId, ConsumerKey};
 use crate::store::{DispatchMark, StoredId};
 
@@ -23,9 +25,19 @@ const MIN_BLOCKS_PER_SWEEP: usize = 16;
 /// blocks. A sweep scans every consumer, so it should run less often when there are many.
 const CONSUMERS_PER_BLOCK: usize = 16;
 
+/// The most consumers, deliveries and blocks that one step of a sweep visits together.
+const MAX_VISITS_PER_STEP: usize = 4_096;
+
 #[derive(Debug, Default)]
 pub(crate) struct DispatchMarks {
     blocks: BTreeMap<u64, Block>,
+    /// The blocks for which the current sweep has found no use so far. They are not in `blocks`.
+    unused: BTreeMap<u64, Block>,
+    /// The consumers that the current sweep has yet to visit, each with the first and last delivery to visit.
+    ///
+    /// Later deliveries need no visit. A first delivery sets its mark, which keeps the block. A redelivery has its
+    /// delivery count in the store.
+    unvisited: Vec<(ConsumerKey, u64, u64)>,
     /// The blocks of message ids whose dispatch bitmaps changed in the current state machine step and must be
     /// written to the store. Each entry is a key of `blocks`.
     dirty: Vec<u64>,
@@ -57,6 +69,9 @@ impl DispatchMarks {
     pub(crate) fn set(&mut self, id: StoredId, is_dispatched: bool) {
         let (number, bit) = (id.0 / BLOCK_IDS, 1 << (id.0 % BLOCK_IDS));
         let block = self.blocks.entry(number).or_insert_with(|| {
+            if let Some(block) = self.unused.remove(&number) {
+                return block;
+            }
             let slot = self.free.pop_first().unwrap_or_else(|| {
                 self.allocated += 1;
                 self.allocated - 1
@@ -90,17 +105,44 @@ impl DispatchMarks {
         self.dirty.drain(..).filter_map(update).collect()
     }
 
-    pub(crate) fn is_sweep_due(&self, consumers: usize) -> bool {
-        self.blocks.len() >= 2 * self.retained + MIN_BLOCKS_PER_SWEEP + consumers / CONSUMERS_PER_BLOCK
-    }
-
-    /// Removes the dispatch bitmap of each block of ids that contains none of the `unacked` messages. The
-    /// store slots that held these bitmaps can be reused once `last_batch`, the most recently submitted store
-    /// batch, has completed.
-    pub(crate) fn sweep(&mut self, unacked: impl Iterator<Item = StoredId>, last_batch: BatchId) {
-        let mut unused = std::mem::take(&mut self.blocks);
-        self.blocks.extend(unacked.filter_map(|id| unused.remove_entry(&(id.0 / BLOCK_IDS))));
-        self.retired.extend(unused.into_values().map(|block| (last_batch, block.slot)));
+    /// Begins a sweep if one is due, and does one step's part of it. The sweep removes each block that contains no
+    /// unacknowledged message. Its slot can be reused once `last_batch`, the most recently submitted store batch, has
+    /// completed.
+    ///
+    /// Call this after [`Self::take_updates`].
+    pub(crate) fn sweep(&mut self, clients: &Clients, last_batch: BatchId) {
+        if self.unused.is_empty() && self.unvisited.is_empty() {
+            let consumers = clients.all_consumers();
+            if self.blocks.len()
+                < 2 * self.retained + MIN_BLOCKS_PER_SWEEP + consumers.len() / CONSUMERS_PER_BLOCK
+            {
+                return;
+            }
+            self.unused = std::mem::take(&mut self.blocks);
+            let busy = consumers.filter(|it| it.unacked_count() > 0);
+            self.unvisited = busy.map(|it| (it.key(), 0, it.last_number())).collect();
+        }
+        let mut visits = 0;
+        while visits < MAX_VISITS_PER_STEP {
+            visits += 1;
+            if let Some((key, first, last)) = self.unvisited.pop() {
+                let Some(consumer) = clients.consumer(key) else { continue };
+                for (delivery, id) in consumer.unacked_ids(first, last) {
+                    if visits == MAX_VISITS_PER_STEP {
+                        self.unvisited.push((key, delivery, last));
+                        break;
+                    }
+                    visits += 1;
+                    if let Some((number, block)) = self.unused.remove_entry(&(id.0 / BLOCK_IDS)) {
+                        self.blocks.insert(number, block);
+                    }
+                }
+            } else if let Some((_, block)) = self.unused.pop_first() {
+                self.retired.push_back((last_batch, block.slot));
+            } else {
+                break;
+            }
+        }
         self.retained = self.blocks.len();
     }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
 
-use corriere_core::provider::{Ack, Cause, ProviderError, RemotePeer};
+use corriere_core::provider::{AccessCheck, Ack, Cause, ProviderError, RemotePeer};
 use corriere_core::{ConnectionId, SessionId};
 
 use super::admission::DuplicateKey;
@@ -74,10 +74,19 @@ pub(crate) enum Task {
         numbers: BTreeSet<u64>,
         error: Box<ProviderError>,
     },
+    Reauthorize(Box<Reauthorization>),
     Close(Box<Closing>),
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
+}
+
+/// The blocked sends, consumers and browsers of a connection that have not been checked against its new permissions.
+#[derive(Debug)]
+pub(crate) struct Reauthorization {
+    pub(crate) access: Arc<dyn AccessCheck>,
+    pub(crate) sends: IntoIter<u64>,
+    pub(crate) consumers: IntoIter<ConsumerKey>,
 }
 
 /// A request to close a connection, or a part of it.
@@ -151,6 +160,7 @@ impl Task {
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
             Self::Follow(_)
+            | Self::Reauthorize(_)
             | Self::Close(_)
             | Self::CancelSends { .. }
             | Self::RollBack(_)

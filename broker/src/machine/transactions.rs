@@ -5,10 +5,11 @@
 //! branch survives restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;
-use corriere_core::quota::Charge;
+use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
 
@@ -88,6 +89,8 @@ pub(crate) struct Transaction {
     failure: Option<String>,
     /// The quota charge of the remote client that began the transaction.
     _charge: Option<Charge>,
+    /// The user who pays for a branch that was recovered from the store, if known.
+    recovered_owner: Option<Arc<str>>,
     /// Counts the messages towards the limit of the connection that began the transaction, if it has one.
     share: Option<UncommittedShare>,
 }
@@ -104,6 +107,7 @@ impl Transaction {
             work,
             failure: None,
             _charge: None,
+            recovered_owner: None,
             share: None,
         }
     }
@@ -259,6 +263,10 @@ impl Transaction {
 #[derive(Debug, Default)]
 pub(crate) struct Transactions {
     by_key: BTreeMap<TransactionKey, Transaction>,
+    /// The participants of all XA branches, so that a closing connection finds its own.
+    joined: BTreeSet<(ConnectionKey, TransactionId)>,
+    /// The number of each user's recovered branches, and their charge once the user has connected.
+    recovered: BTreeMap<Arc<str>, (u64, Option<Charge>)>,
     next_prepare_order: u64,
     /// The XA branches that an operator has completed heuristically. They are kept, in memory only, until the
     /// transaction manager has learned the outcome.
@@ -293,7 +301,10 @@ impl Transactions {
                 let reason = format!("a part of the branch id is longer than {MAX_XID_PART_BYTES} bytes");
                 return Err(ProviderError::Xa { code: XaCode::InvalidId, reason });
             }
-            TransactionId::Xa(xid) => StoreTransaction::Xa(xid),
+            TransactionId::Xa(xid) => {
+                self.joined.insert((connection, key.1.clone()));
+                StoreTransaction::Xa(xid)
+            }
         };
         let work = Work { origin: Some(connection), ..Work::default() };
         let transaction = self.by_key.entry(key).or_insert_with(|| Transaction {
@@ -308,11 +319,24 @@ impl Transactions {
     }
 
     /// Restores a transaction that was prepared before a restart.
-    pub(crate) fn recover(&mut self, xid: Xid, work: Work) {
+    pub(crate) fn recover(&mut self, xid: Xid, work: Work, recovered_owner: Option<Arc<str>>) {
+        if let Some(user) = &recovered_owner {
+            self.recovered.entry(Arc::clone(user)).or_default().0 += 1;
+        }
         let key = (NO_CONNECTION, TransactionId::Xa(xid.clone()));
         let transaction = Transaction::new(StoreTransaction::Xa(xid), work);
-        self.by_key.insert(key.clone(), Transaction { is_stored: true, ..transaction });
+        self.by_key.insert(key.clone(), Transaction { is_stored: true, recovered_owner, ..transaction });
         self.mark_prepared(&key, None);
+    }
+
+    /// Charges a user who has connected for the branches that it prepared before the restart.
+    pub(crate) fn charge_recovered(&mut self, account: &Account) {
+        if let Some(user) = account.user()
+            && let Some((count, charge)) = self.recovered.get_mut(user)
+            && charge.is_none()
+        {
+            *charge = Some(account.charge_unchecked(Resource::Sessions, *count));
+        }
     }
 
     pub(crate) fn get(&self, key: &TransactionKey) -> Option<&Transaction> {
@@ -328,7 +352,19 @@ impl Transactions {
         self.bindable.remove(key);
         self.spillable.remove(key);
         self.paused.remove(key);
-        self.by_key.remove(key)
+        let transaction = self.by_key.remove(key)?;
+        for connection in transaction.participants() {
+            self.joined.remove(&(connection, key.1.clone()));
+        }
+        if let Some(user) = &transaction.recovered_owner
+            && let Some((count, charge)) = self.recovered.get_mut(user).expected()
+        {
+            *count -= 1;
+            if let Some(charge) = charge {
+                charge.set(*count);
+            }
+        }
+        Some(transaction)
     }
 
     /// Looks up a transaction. Fails unless the transaction is active and associated with `connection`.
@@ -397,26 +433,44 @@ impl Transactions {
     }
 
     /// Removes a closing connection from its transactions, and returns the transactions to roll back.
+    pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
+        let mut abandoned: Vec<_> = self.abortable_of(connection).cloned().collect();
+        let branches: Vec<_> = self.branches_of(connection).cloned().collect();
+        for id in branches {
+            abandoned.extend(self.leave_branch(connection, id));
+        }
+        abandoned
+    }
+
+    /// Returns the XA branches that a connection has joined.
+    pub(crate) fn branches_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionId> {
+        let range = self.joined.range((connection, TransactionId::Local(0))..);
+        range.take_while(move |(participant, _)| *participant == connection).map(|(_, id)| id)
+    }
+
+    /// Removes a closing connection from an XA branch. Returns the branch if it must be rolled back.
     ///
     /// An XA branch is not rolled back while other connections still take part in it. If it were, those
     /// connections could start the branch again and commit only part of its work.
-    pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
-        let mut abandoned = Vec::new();
-        for scope in [connection, NO_CONNECTION] {
-            let range = self.by_key.range_mut((scope, TransactionId::Local(0))..);
-            for (key, transaction) in range.take_while(|(key, _)| key.0 == scope) {
-                let sessions = transaction.participants.remove(&connection);
-                if transaction.is_in_doubt() || (transaction.is_xa() && sessions.is_none()) {
-                    continue;
-                }
-                if transaction.participants.is_empty() {
-                    abandoned.push(key.clone());
-                } else if sessions != Some(0) {
-                    transaction.set_rollback_only(&"a connection closed while it was working on the branch");
-                }
-            }
+    pub(crate) fn leave_branch(
+        &mut self,
+        connection: ConnectionKey,
+        id: TransactionId,
+    ) -> Option<TransactionKey> {
+        self.joined.remove(&(connection, id.clone()));
+        let key = (NO_CONNECTION, id);
+        let transaction = self.by_key.get_mut(&key).expected()?;
+        let sessions = transaction.participants.remove(&connection);
+        if transaction.is_in_doubt() {
+            return None;
         }
-        abandoned
+        if transaction.participants.is_empty() {
+            return Some(key);
+        }
+        if sessions != Some(0) {
+            transaction.set_rollback_only(&"a connection closed while it was working on the branch");
+        }
+        None
     }
 
     /// Returns the local transactions of a connection that can still be rolled back.

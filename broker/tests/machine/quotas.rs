@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, RequestId};
-use corriere_broker::store::{StoreOperation, SubscriptionName};
+use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, Machine, RequestId};
+use corriere_broker::store::{
+    DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
+    SubscriptionName,
+};
 use corriere_broker::{BrokerConfig, ScheduleGuard};
+use corriere_core::message::Priority;
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Credit, Event, ProviderError, RemotePeer, Subscribe,
     SubscriptionKind,
 };
 use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
-    ConnectionId, Destination, DestinationKind, Message, ProducerId, Schedule, Selector, SessionId,
-    SubscriptionId, TransactionId,
+    ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, Schedule, Selector,
+    SessionId, SubscriptionId, TransactionId, Xid,
 };
 
 use crate::harness::*;
@@ -89,6 +93,36 @@ fn assert_exceeds(harness: &mut Harness, command: Command, resource: Resource) {
         matches!(&outcome, Err(ProviderError::QuotaExceeded { reason }) if reason.contains(&setting)),
         "{outcome:?}"
     );
+}
+
+#[test]
+fn prepared_branch_counts_towards_its_sender_after_a_restart() {
+    let xid = |number: u8| Xid { format: 1, global: vec![number].into(), branch: "b".into() };
+    let branch = |number: u8, user: &str| {
+        let row = RecoveredMessage {
+            stored: StoredId(number.into()),
+            sequence: 0,
+            group: None,
+            priority: Priority::default(),
+            expiration: None,
+            size: 100,
+            state: DeliveryState::default(),
+        };
+        PreparedTransaction {
+            xid: xid(number),
+            sends: vec![(queue("q").into(), row)],
+            ids: vec![Some(MessageId { producer: format!("{user}\nID:p").into(), sequence: number.into() })],
+            acknowledged: Vec::new(),
+        }
+    };
+    let prepared = vec![branch(1, "eve"), branch(2, "eve"), branch(3, "ada")];
+    let recovered = Recovered { prepared, last_id: StoredId(3), ..Recovered::default() };
+    let mut harness =
+        Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered, true, NOW));
+    let eve = connect_user(&mut harness, EVE, "eve", Resource::Sessions, 4);
+    assert_exceeds(&mut harness, open_session(2), Resource::Sessions);
+    harness.call_ok(EVE, Command::Rollback { transaction: TransactionId::Xa(xid(1)), cause: None });
+    assert_eq!(eve.used(Resource::Sessions), 3);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use corriere_broker::store::{
     RecoveredQueue, StoreOperation, StoredId,
 };
 use corriere_core::message::Priority;
-use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation};
+use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
 use corriere_core::{MessageId, Timestamp};
 
 use super::harness::*;
@@ -356,6 +356,26 @@ fn messages_stay_marked_as_dispatched_until_their_acks_are_stored() {
             assert!(harness.marks.len() < 30, "{} slots", harness.marks.len());
         }
     }
+}
+
+#[test]
+fn sweep_that_takes_several_steps_keeps_the_marks_of_unacknowledged_messages() {
+    const HELD: u64 = 10_000;
+    const PASSING: u64 = 30_000;
+    let mut harness = Harness::new();
+    let (connection, [held, passing]) = (harness.connect(), ["held", "passing"].map(queue));
+    let holder = harness.consumer(connection, &held, Credit::Explicit);
+    harness.grant(holder, HELD as u32);
+    let consumer = harness.consumer(connection, &passing, window(100));
+    (1..=HELD).for_each(|n| _ = harness.send(connection, message(&held, n)));
+    for n in 1..=PASSING {
+        harness.send(connection, message(&passing, n));
+        if n.is_multiple_of(100) {
+            harness.ack(consumer, n - 99, n, AckKind::Standard);
+        }
+    }
+    assert_eq!(marked(&harness).into_iter().filter(|id| *id <= HELD).count() as u64, HELD);
+    assert!(harness.marks.len() < 200, "{} slots", harness.marks.len());
 }
 
 #[test]

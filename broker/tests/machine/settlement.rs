@@ -1,5 +1,6 @@
 //! Tests that operations which settle many messages take several steps, and have the same effect as in one step.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
@@ -7,9 +8,10 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
-    AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
+    AcceptorCommand, AccessCheck, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit,
+    ProviderError, SendMessage,
 };
-use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, TransactionId};
+use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, TransactionId, Xid};
 
 use super::harness::*;
 
@@ -372,4 +374,87 @@ fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order
     assert_eq!(harness.machine.connections().len(), 1);
     assert_eq!(harness.machine.destinations(), [queue("q")]);
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=PARTS));
+}
+
+#[test]
+fn acknowledgement_finds_the_deliveries_between_those_of_a_transaction() {
+    let (mut harness, consumer, _) = start();
+    harness.begin(consumer.connection, 1);
+    // The runs that the transaction holds are shorter and longer than what one search skips.
+    let (mut first, mut left) = (1, COUNT);
+    for run in 1..=130 {
+        harness.ack_in(consumer, 1, first, first + run - 1);
+        first += run + 1;
+        left -= run;
+    }
+    harness.ack(consumer, 1, COUNT, AckKind::Standard);
+    assert_eq!(acknowledged(&harness), left);
+}
+
+#[test]
+fn connection_with_many_xa_branches_rolls_them_back_in_slices() {
+    let branch = |n: u64| {
+        TransactionId::Xa(Xid { format: 1, global: n.to_be_bytes().to_vec().into(), branch: "b".into() })
+    };
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect(), harness.connect());
+    for n in 1..=COUNT {
+        harness.call_ok(connection, Command::Begin { transaction: branch(n) });
+        harness.call_ok(connection, send(message(&queue("q"), n), Some(branch(n))));
+    }
+    harness.call_ok(other, Command::Begin { transaction: branch(0) });
+    harness.operations.clear();
+    harness.step(Input::Disconnected { connection });
+    finish_in_slices(&mut harness, |harness| {
+        harness.operations.iter().filter(|it| matches!(it, StoreOperation::Rollback(_))).count() as u64
+    });
+    harness.call_ok(other, Command::End { transaction: branch(0) });
+}
+
+#[derive(Debug)]
+struct DenyAll;
+
+impl AccessCheck for DenyAll {
+    fn check_read(&self, _: &Destination) -> Result<(), ProviderError> {
+        Err(ProviderError::Security { reason: "denied".to_owned() })
+    }
+
+    fn check_write(&self, destination: &Destination) -> Result<(), ProviderError> {
+        self.check_read(destination)
+    }
+}
+
+#[test]
+fn change_of_permissions_fails_sends_and_ends_consumers_in_slices() {
+    let (mut harness, connection, sends) = start_with_blocked_sends(None);
+    harness.consumer(connection, &queue("other"), window(1));
+    let is_denied = |harness: &Harness, send: &RequestId| {
+        matches!(harness.outcome(*send), Some(Err(ProviderError::Security { .. })))
+    };
+    harness.submit(connection, Command::Acceptor(AcceptorCommand::Reauthorize(Arc::new(DenyAll))));
+    assert!(sends.iter().filter(|it| is_denied(&harness, it)).count() as u64 <= MAX_PER_STEP);
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| is_denied(&harness, it)));
+    assert_eq!(harness.machine.connections()[0].consumers, 0);
+}
+
+#[test]
+fn full_store_moves_the_blocked_sends_of_one_producer_in_slices_and_in_order() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1, ..BrokerConfig::default() });
+    let connection = harness.connect();
+    harness.send(connection, non_persistent(&queue("q"), 1));
+    harness.send(connection, message(&queue("q"), 2));
+    (3..=COUNT).for_each(|n| _ = harness.send(connection, non_persistent(&queue("q"), n)));
+    harness.step(Input::StoreFull { reason: "all segments are in use".into() });
+    assert!(harness.finish_postponed() >= 2, "one step moved most sends");
+
+    // Memory is free now, but no send may overtake the one that waits for the store.
+    let reader = harness.connect();
+    let consumer = harness.consumer(reader, &queue("q"), window(1));
+    harness.ack(consumer, 1, 1, AckKind::Standard);
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(consumer)), [1]);
+    harness.step(Input::StoreSpaceAvailable);
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(consumer)), [2]);
 }

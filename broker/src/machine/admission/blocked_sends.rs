@@ -114,8 +114,13 @@ impl BlockedSends {
         Some(blocked)
     }
 
+    /// Returns the arrival number of a producer's oldest send.
+    pub(super) fn oldest_number(&self, producer: ProducerKey) -> Option<u64> {
+        self.by_producer.get(&producer)?.first().copied()
+    }
+
     fn oldest_of(&self, producer: ProducerKey) -> Option<(u64, Lane)> {
-        let number = *self.by_producer.get(&producer)?.first()?;
+        let number = self.oldest_number(producer)?;
         Some((number, self.get(number).expected()?.1.clone()))
     }
 
@@ -136,13 +141,6 @@ impl BlockedSends {
         if let Some(numbers) = self.lanes.get(&lane) {
             self.fronts.extend(numbers.first());
         }
-    }
-
-    /// Removes and returns the blocked send for `request` and all later blocked sends from the same producer.
-    pub(super) fn remove_from(&mut self, request: &SendRequest) -> Vec<BlockedSend> {
-        let Some(producer) = self.by_producer.get(&request.producer_key()) else { return Vec::new() };
-        let numbers: Vec<u64> = producer.range(request.number..).copied().collect();
-        numbers.into_iter().filter_map(|number| self.remove(number)).collect()
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<&(BlockedSend, Lane)> {

@@ -189,12 +189,9 @@ impl Admission {
         self.recheck();
     }
 
-    /// Removes `request` and all later sends of the same producer from the memory wait queue, and returns the
-    /// removed sends.
-    pub(crate) fn take_memory_waiters_from(&mut self, request: &SendRequest) -> Vec<BlockedSend> {
-        let removed = self.for_memory.remove_from(request);
-        self.on_waiters_removed();
-        removed
+    /// Returns whether an earlier send of the same producer is waiting for the store.
+    pub(crate) fn follows_store_waiter(&self, request: &SendRequest) -> bool {
+        self.for_store.oldest_number(request.producer_key()).is_some_and(|oldest| oldest < request.number)
     }
 
     pub(crate) fn remove(&mut self, number: u64) -> Option<BlockedSend> {

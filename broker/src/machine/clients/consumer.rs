@@ -31,6 +31,9 @@ use crate::machine::sequence_map::SequenceMap;
 use crate::machine::usage::UsageToken;
 use crate::store::StoredId;
 
+/// The most deliveries that one search skips. Skipping them costs about as much as settling one.
+const MAX_SKIPPED: usize = 64;
+
 /// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.
 #[derive(Debug)]
 pub(crate) struct Consumer {
@@ -600,31 +603,50 @@ impl Consumer {
         self.unacked.len() as u64
     }
 
-    pub(crate) fn unacked_ids(&self) -> impl Iterator<Item = StoredId> {
-        self.unacked.values().map(|unacked| unacked.id)
+    /// Returns the numbers and message ids of the unsettled deliveries in `first..=last`.
+    pub(crate) fn unacked_ids(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, StoredId)> {
+        let range = self.unacked.iter_from(first).take_while(move |(number, _)| *number <= last);
+        range.map(|(number, unacked)| (number, unacked.id))
     }
 
     pub(crate) fn unacked_positions(&self) -> impl Iterator<Item = Position> {
         self.unacked.values().map(|unacked| unacked.at.position)
     }
 
-    /// Returns the delivery number and queue entry of the first unsettled delivery in `first..=last`. Skips
-    /// deliveries that have been acknowledged in a transaction.
-    pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
+    /// Finds the first unsettled delivery in `first..=last`. Skips deliveries that have been acknowledged in a
+    /// transaction. Returns the same as [`Self::search`].
+    pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, Option<EntryKey>)> {
+        self.search(first, last, |unacked| unacked.transaction.is_none())
+    }
+
+    /// Finds the first delivery after `after`, up to and including `last`, that is still in the client's prefetch
+    /// buffer. Returns the same as [`Self::search`].
+    pub(crate) fn next_prefetched(&self, after: u64, last: u64) -> Option<(u64, Option<EntryKey>)> {
+        let first = self.delivered_through.max(after) + 1;
+        self.search(first, last, |unacked| unacked.transaction.is_none() && !unacked.is_delivered)
+    }
+
+    /// Returns the number and queue entry of the first wanted delivery in `first..=last`. If [`MAX_SKIPPED`] unwanted
+    /// ones come first, returns only the number of the last of them, after which the caller continues.
+    fn search(
+        &self,
+        first: u64,
+        last: u64,
+        is_wanted: impl Fn(&Unacked) -> bool,
+    ) -> Option<(u64, Option<EntryKey>)> {
         if first > last {
             return None;
         }
-        let mut range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
-        let (number, unacked) = range.find(|(_, unacked)| unacked.transaction.is_none())?;
-        Some((number, unacked.at))
-    }
-
-    /// Returns the delivery number and queue entry of the first message after delivery `after` that is still in
-    /// the client's prefetch buffer.
-    pub(crate) fn next_prefetched(&self, after: u64) -> Option<(u64, EntryKey)> {
-        let mut range = self.unacked.iter_from(self.delivered_through.max(after) + 1);
-        let (number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
-        Some((number, unacked.at))
+        let range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
+        for (index, (number, unacked)) in range.enumerate() {
+            if is_wanted(unacked) {
+                return Some((number, Some(unacked.at)));
+            }
+            if index + 1 == MAX_SKIPPED {
+                return Some((number, None));
+            }
+        }
+        None
     }
 
     /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had

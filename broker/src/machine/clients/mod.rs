@@ -318,10 +318,14 @@ impl Clients {
         self.consumer_mut(key).ok_or_else(|| not_found("subscription", key.1))
     }
 
-    pub(crate) fn open_consumers(&self, key: ConnectionKey) -> impl Iterator<Item = &Consumer> {
+    /// Returns the consumers and browsers of a connection's sessions.
+    pub(crate) fn consumer_keys(&self, key: ConnectionKey) -> impl Iterator<Item = ConsumerKey> {
         let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
-        let ids = sessions.flat_map(|(_, session)| &session.consumers);
-        ids.filter_map(move |id| self.consumer((key, *id))).filter(|it| !it.is_closed())
+        sessions.flat_map(|(_, session)| &session.consumers).map(move |id| (key, *id))
+    }
+
+    pub(crate) fn open_consumers(&self, key: ConnectionKey) -> impl Iterator<Item = &Consumer> {
+        self.consumer_keys(key).filter_map(|key| self.consumer(key)).filter(|it| !it.is_closed())
     }
 
     /// Removes a consumer if it is closed and has no unsettled deliveries or reserved messages.
@@ -361,12 +365,9 @@ impl Clients {
         browsers.filter(|(_, browser)| browser.queue() == Some(queue)).map(|(key, _)| *key).collect()
     }
 
-    /// Returns the browsers of a connection that have not reached the end, and their queues.
-    pub(crate) fn active_browsers(
-        &self,
-        key: ConnectionKey,
-    ) -> impl Iterator<Item = (ConsumerKey, QueueKey)> {
-        self.browsers.range(keys_of(key)).filter_map(|(key, browser)| Some((*key, browser.queue()?)))
+    /// Returns the queue of a browser that has not reached the end.
+    pub(crate) fn browsed_queue(&self, key: ConsumerKey) -> Option<QueueKey> {
+        self.browsers.get(&key)?.queue()
     }
 
     /// Closes a browser. Returns `false` if `key` is not a browser.

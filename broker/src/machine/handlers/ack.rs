@@ -289,8 +289,10 @@ impl Machine {
             }
             self.context.budget().charge_settlement(SETTLE_COST);
             first = number + 1;
-            update_consumer(consumer, number);
-            handle(self, number, at);
+            if let Some(at) = at {
+                update_consumer(consumer, number);
+                handle(self, number, at);
+            }
         }
         None
     }

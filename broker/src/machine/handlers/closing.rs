@@ -36,6 +36,7 @@ impl Machine {
         let sessions = self.clients.sessions_of(connection).take(MAX_PARTS + 1);
         sessions.map(|session| 1 + self.clients.session_size(connection, session)).sum::<usize>()
             + self.transactions.abortable_of(connection).take(MAX_PARTS + 1).count()
+            + self.transactions.branches_of(connection).take(MAX_PARTS + 1).count()
             + self.admission.sends_from(connection).take(MAX_PARTS + 1).count()
             + self.destinations.temporaries_of(connection).take(MAX_PARTS + 1).count()
     }
@@ -74,10 +75,15 @@ impl Machine {
         let connection = closing.connection;
         match closing.scope {
             Scope::Session(session) => self.close_next_of_session(closing, session),
-            Scope::Client => self.abort_next_transaction(closing) || self.remove_next_temporary(connection),
+            Scope::Client => {
+                self.abort_next_transaction(closing)
+                    || self.leave_next_branch(closing)
+                    || self.remove_next_temporary(connection)
+            }
             Scope::Connection | Scope::Evicted => {
                 self.abort_next_transaction(closing)
                     || self.reject_next_send(connection)
+                    || self.leave_next_branch(closing)
                     || self.close_next_of_sessions(closing)
                     || self.remove_next_temporary(connection)
             }
@@ -89,6 +95,16 @@ impl Machine {
             return false;
         };
         self.abort_transaction(closing.connection, &key, Some(&closing.cause));
+        true
+    }
+
+    fn leave_next_branch(&mut self, closing: &Closing) -> bool {
+        let Some(id) = self.transactions.branches_of(closing.connection).next().cloned() else {
+            return false;
+        };
+        if let Some(key) = self.transactions.leave_branch(closing.connection, id) {
+            self.abort_transaction(closing.connection, &key, Some(&closing.cause));
+        }
         true
     }
 

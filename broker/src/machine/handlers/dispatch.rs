@@ -9,7 +9,6 @@
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
 use crate::machine::budget::MESSAGE_COST;
-use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::Queue;
@@ -208,10 +207,7 @@ impl Machine {
     /// Call this after submitting the current step's store batches, so that a record is not overwritten
     /// before the acks are stored.
     pub(super) fn sweep_marks(&mut self) {
-        let consumers = self.clients.all_consumers();
-        if self.marks.is_sweep_due(consumers.len()) {
-            self.marks.sweep(consumers.flat_map(Consumer::unacked_ids), self.writes.last_submitted());
-        }
+        self.marks.sweep(&self.clients, self.writes.last_submitted());
         self.marks.reclaim(|batch| self.writes.is_complete_through(batch));
     }
 

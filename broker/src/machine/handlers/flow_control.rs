@@ -308,6 +308,7 @@ impl Machine {
     }
 
     /// Continues [`Self::on_store_full`] until the budget is spent. No send that waits for memory is admitted meanwhile.
+    /// A producer's later sends follow its first one that waits for the store, so that they keep their order.
     pub(super) fn move_memory_waiters(&mut self) {
         while self.admission.store_full_reason().is_some()
             && let Some(blocked) = self.admission.memory_waiters().first_from(self.admission.next_to_move)
@@ -318,8 +319,11 @@ impl Machine {
             }
             self.admission.next_to_move = request.number + 1;
             self.charge_store_check(&message);
-            if self.needs_store(request.connection, &message) {
-                self.move_to_store_queue(&request);
+            if (self.admission.follows_store_waiter(&request)
+                || self.needs_store(request.connection, &message))
+                && let Some(blocked) = self.admission.remove(request.number).expected()
+            {
+                self.wait_for_store(blocked);
             }
         }
     }
@@ -337,15 +341,6 @@ impl Machine {
         self.context.budget().charge(cost);
     }
 
-    /// Moves the blocked send `first`, and all later sends from the same producer, from the queue of sends
-    /// waiting for memory to the queue of sends waiting for store space.
-    fn move_to_store_queue(&mut self, first: &SendRequest) {
-        for blocked in self.admission.take_memory_waiters_from(first) {
-            self.charge_store_check(&blocked.send.message);
-            self.wait_for_store(blocked);
-        }
-    }
-
     /// Blocks a send that the store rejected for lack of space, so that the send is retried later. The send
     /// keeps its original place in the arrival order and its original deadline.
     pub(super) fn block_rejected_send(
@@ -360,11 +355,12 @@ impl Machine {
         if let Err(error) = self.clients.connection_id(request.connection) {
             return self.confirm(request.id, Err(error));
         }
-        if request.deadline > self.context.now() {
-            self.move_to_store_queue(&request);
-        }
         let send = SendMessage { producer: request.producer, message, transaction: None, timeout: None };
         self.block_send(request, send, Resource::Store);
+        if self.admission.is_producer_blocked(&request, Resource::Memory) {
+            self.admission.next_to_move = self.admission.next_to_move.min(request.number);
+            self.move_memory_waiters();
+        }
     }
 
     pub(super) fn on_store_space(&mut self) {

@@ -5,6 +5,7 @@
 //! awaiting redelivery to a specific consumer become available to any consumer.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use corriere_core::{Destination, Selector, Timestamp, TransactionId};
 
@@ -19,6 +20,7 @@ use crate::machine::queue::EntryState;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
+use crate::producers::split_user;
 use crate::store::{
     DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
     StoredId,
@@ -130,6 +132,9 @@ impl Machine {
     }
 
     fn recover_prepared(&mut self, prepared: PreparedTransaction, acks: &PreparedAcks) {
+        // The store does not record who prepared a branch, but the ids of its sends name their sender.
+        let mut senders = prepared.ids.iter().flatten().map(|id| split_user(&id.producer).0);
+        let owner: Option<Arc<str>> = senders.find(|user| !user.is_empty()).map(Arc::from);
         let mut work = Work::default();
         for ((recipient, message), id) in prepared.sends.iter().zip(prepared.ids) {
             let target = match recipient {
@@ -162,6 +167,6 @@ impl Machine {
         }
         let acknowledged = prepared.acknowledged.iter().filter_map(|id| *acks.get(id)?);
         work.acks.extend(acknowledged.map(|at| TransactedAck { at, delivery: None }));
-        self.transactions.recover(prepared.xid, work);
+        self.transactions.recover(prepared.xid, work, owner);
     }
 }

@@ -69,14 +69,14 @@ impl Machine {
     pub(super) fn recall_prefetched(&mut self, key: ConsumerKey, after: u64, last: u64) -> Option<u64> {
         let mut previous = after;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched(previous)
-            && number <= last
+            && let Some((number, at)) = consumer.next_prefetched(previous, last)
         {
             if self.context.budget().is_spent_for_settlement() {
                 return Some(previous);
             }
             self.context.budget().charge_settlement(SETTLE_COST);
             previous = number;
+            let Some(at) = at else { continue };
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);

@@ -91,6 +91,13 @@ impl Machine {
                 Some(Task::Discard { key, queue, cursor })
             }
             Task::CancelSends { numbers, error } => self.cancel_sends(numbers, *error),
+            Task::Reauthorize(mut rest) => {
+                if self.continue_reauthorizing(&mut rest) {
+                    None
+                } else {
+                    Some(Task::Reauthorize(rest))
+                }
+            }
             Task::Close(closing) => {
                 if self.continue_closing(&closing) {
                     None

@@ -185,6 +185,7 @@ impl Machine {
                 self.clients.connect(connection, identity, client_id, peer, self.context.now());
                 if let Some(account) = self.clients.account(connection) {
                     self.charge_recovered_durables(account);
+                    self.transactions.charge_recovered(account);
                 }
                 self.advise_connection(connection, true);
             }
@@ -383,7 +384,7 @@ impl Machine {
             AcceptorCommand::SetRollbackOnly { transaction, reason } => {
                 self.fail_active_transaction(connection, Some(&transaction), &reason);
             }
-            AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, &*access),
+            AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, access),
             // The runtime keeps track of client ids.
             AcceptorCommand::ReleaseClientId => {
                 let cause = Cause::failure("the connection was lost before the transaction was committed");

@@ -54,8 +54,11 @@ impl Machine {
         destination: &Destination,
     ) -> Result<(), ProviderError> {
         self.owned_temporary(connection, destination)?;
-        let consumers =
-            self.clients.open_consumers(connection).filter(|it| it.destination() == destination).count();
+        let target = self.destinations.find(destination);
+        let queues = target.into_iter().flat_map(|target| self.destinations.queues_of(target));
+        let keys = queues.flat_map(|queue| queue.dispatcher().consumers());
+        let attached = keys.filter_map(|key| self.clients.consumer(key));
+        let consumers = attached.filter(|it| !it.is_closed() && it.destination() == destination).count();
         if consumers > 0 {
             let reason = format!("it still has consumers ({consumers}); close them before deleting it");
             return Err(invalid_destination(destination, reason));
@@ -69,8 +72,11 @@ impl Machine {
     pub(super) fn remove_temporary(&mut self, owner: ConnectionKey, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
             self.delete_queue(queue, DiscardReason::TemporaryDeleted);
-            for key in self.clients.browsers_of(owner, queue) {
-                self.poll_browser(key);
+            // The search must not be repeated for each subscription of a topic, which cannot be browsed anyway.
+            if !destination.is_topic() {
+                for key in self.clients.browsers_of(owner, queue) {
+                    self.poll_browser(key);
+                }
             }
         }
         self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
