@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corriere_core::RedeliveryPolicy;
+use corriere_core::virtual_topics::VirtualTopics;
+use corriere_core::{Destination, RedeliveryPolicy};
 
+use crate::forwarding::ForwardRule;
 use crate::policy::{DeadLetterStrategy, DestinationPolicy};
 use crate::schedule_guard::ScheduleGuard;
 
@@ -75,6 +77,15 @@ pub struct BrokerConfig {
     /// Policies that override these settings for matching destinations. No two policies may have the same
     /// destination pattern.
     pub policies: Vec<DestinationPolicy>,
+    /// The queues and topics that exist from startup and cannot be deleted. A wildcard only exempts its matches from
+    /// `auto_create`. Default: none.
+    pub destinations: Vec<Destination>,
+    /// Whether a client's first use creates a destination that the configuration does not name. Default: `true`.
+    pub auto_create: bool,
+    /// The forwarding rules. Every rule that matches a message applies. Default: none.
+    pub forwards: Vec<ForwardRule>,
+    /// The virtual topics, in addition to those with the default names. Default: none.
+    pub virtual_topics: Vec<VirtualTopics>,
 }
 
 impl Default for BrokerConfig {
@@ -98,6 +109,10 @@ impl Default for BrokerConfig {
             scheduler_time_zone: "UTC".to_owned(),
             schedule_guard: None,
             policies: Vec::new(),
+            destinations: Vec::new(),
+            auto_create: true,
+            forwards: Vec::new(),
+            virtual_topics: Vec::new(),
         }
     }
 }

@@ -6,6 +6,7 @@
 mod admin;
 mod broker;
 mod config;
+mod forwarding;
 #[doc(hidden)]
 pub mod fs;
 mod internal;
@@ -30,6 +31,7 @@ pub use admin::subscriptions::DurableSubscription;
 pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
 pub use broker::{Broker, StartError};
 pub use config::BrokerConfig;
+pub use forwarding::ForwardRule;
 pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
 pub use schedule_guard::ScheduleGuard;
 pub use validation::InvalidSetting;

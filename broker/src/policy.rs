@@ -34,6 +34,9 @@ pub struct DestinationPolicy {
     pub dead_letter_queue: Option<String>,
     /// How long a message stays in its dead-letter queue before it expires. Zero means no expiry.
     pub dead_letter_expiration: Option<Duration>,
+    /// The queue for expired messages, instead of the dead-letter queue. `{name}` expands to the name of the source.
+    /// It counts as a dead-letter queue, and this setting does not apply to dead-letter queues.
+    pub expiry_queue: Option<String>,
     /// If set, each matching queue or subscription is a last-value queue keyed by this message property. A
     /// new message replaces the waiting message that has the same property value.
     pub last_value_key: Option<String>,
@@ -93,6 +96,7 @@ impl DestinationPolicy {
             dead_letter_non_persistent: None,
             dead_letter_queue: None,
             dead_letter_expiration: None,
+            expiry_queue: None,
             last_value_key: None,
             share_duplicate_ids: false,
             limits: DestinationLimits::default(),

@@ -21,11 +21,11 @@ pub struct InvalidSetting {
 }
 
 impl BrokerConfig {
-    /// Checks the time zone and the names of dead-letter queues. [`Broker::start`](crate::Broker::start) calls
-    /// this method.
+    /// Checks the time zone, the routing and the names of dead-letter queues.
+    /// [`Broker::start`](crate::Broker::start) calls this method.
     ///
     /// # Errors
-    /// Fails if the time zone is unknown, a name is invalid, or dead-letter queues form a cycle.
+    /// Fails if the time zone is unknown, a name is invalid, or dead-letter queues or forwarding rules form a cycle.
     pub fn validate(&self) -> Result<(), InvalidSetting> {
         time_zone(&self.scheduler_time_zone).map_err(|error| InvalidSetting {
             setting: "scheduler_time_zone",
@@ -46,7 +46,12 @@ impl BrokerConfig {
                 reason,
             })?;
         }
-        Ok(())
+        for policy in &self.policies {
+            let Some(name) = &policy.expiry_queue else { continue };
+            self.check_dead_letter_queue(name, None, Some(&policy.pattern))
+                .map_err(|reason| InvalidSetting { setting: "expiry_queue", value: name.clone(), reason })?;
+        }
+        self.validate_routing()
     }
 
     fn check_dead_letter_queue(

@@ -48,11 +48,11 @@ pub use table::{ExplicitKeys, Named};
 pub use tables::{
     ApplicationConfig, BatchSettings, BeanConfig, BridgeConfig, BridgeDirection, CircuitBreakerSettings,
     ClientTlsConfig, Configuration, ConnectionFactoryConfig, DataSourceConfig, DeadLetterConfig,
-    EmbeddedBrokerConfig, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
+    EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
     ListenerContainerConfig, ListenerOptions, LoginConfig, ManagementConfig, MessageConverterConfig,
     NetworkConfig, OidcConfig, PatternConfig, PermissionConfig, PolicyConfig, PrefetchConfig,
     RateLimitSettings, ReplicationConfig, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
-    UserKeys,
+    UserKeys, VirtualTopicConfig,
 };
 pub use value::boolean;
 

@@ -6,11 +6,12 @@ pub use corriere_config::{
     AckMode, AckModeError, ApplicationConfig, BatchSettings, BeanConfig, BridgeConfig, BridgeDirection,
     CircuitBreakerSettings, ClientTlsConfig, Concurrency, ConcurrencyError, ConfigError, Configuration,
     ConnectionFactoryConfig, DataSourceConfig, DeadLetterConfig, Destinations, Document, EffectiveConfig,
-    EmbeddedBrokerConfig, ExplicitKeys, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
-    ListenerContainerConfig, ListenerOptions, Location, LoginConfig, ManagementConfig,
+    EmbeddedBrokerConfig, ExplicitKeys, ForwardConfig, FullPolicyConfig, IdempotentSettings, LdapConfig,
+    ListenerConfig, ListenerContainerConfig, ListenerOptions, Location, LoginConfig, ManagementConfig,
     MessageConverterConfig, Named, NetworkConfig, OidcConfig, Origin, PatternConfig, PermissionConfig,
     PolicyConfig, PrefetchConfig, Preset, RateLimitSettings, ReplicationConfig, ReplyConfig, Setting,
-    StoreConfig, TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, json_schema,
+    StoreConfig, TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, VirtualTopicConfig,
+    json_schema,
 };
 pub(crate) use corriere_config::{
     ConfigErrors, DEFAULT_CONTAINER, DEFAULT_TEMPLATE, ListenerDefaults, MASK, boolean, external_redaction,

@@ -53,6 +53,13 @@ impl DestinationPattern {
         Destination::parse(pattern, kind).map(Self).map_err(PatternError::Name)
     }
 
+    /// Returns the pattern as a destination, which is a wildcard unless the pattern is a plain name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn as_destination(&self) -> &Destination {
+        &self.0
+    }
+
     /// Returns `true` if the pattern matches `destination`. A wildcard or composite destination matches only
     /// if every queue or topic that it refers to matches. Temporary destinations never match.
     #[must_use]

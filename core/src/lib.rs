@@ -33,6 +33,8 @@ pub mod text;
 pub mod url_option;
 #[doc(hidden)]
 pub mod user_info;
+#[doc(hidden)]
+pub mod virtual_topics;
 
 pub use client::{
     AcknowledgeMode, Connection, ConnectionFactory, Consumer, ConsumerOptions, Delivery, Producer,

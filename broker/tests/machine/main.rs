@@ -18,6 +18,7 @@ mod duplicates;
 mod durable;
 mod durable_dead_letters;
 mod expiry;
+mod forwarding;
 mod harness;
 mod input_batching;
 mod large_transactions;

@@ -3,10 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corriere_core::RedeliveryPolicy;
+use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::queue_or_topic::remove_duplicate_patterns;
-use super::{BridgeConfig, NetworkConfig, PolicyConfig, ReplicationConfig, StoreConfig};
+use super::{
+    BridgeConfig, ForwardConfig, NetworkConfig, PolicyConfig, ReplicationConfig, StoreConfig,
+    VirtualTopicConfig,
+};
 use crate::field::choice;
 use crate::reader::TableReader;
 use crate::table::Table;
@@ -92,6 +95,20 @@ pub struct EmbeddedBrokerConfig {
     /// applies.
     #[key(equivalent = "`destinationPolicy`, `policyEntry`")]
     pub policies: Named<PolicyConfig>,
+    /// Queues and topics that exist from startup and cannot be deleted. A name without a scheme is a queue. A wildcard
+    /// creates nothing, but exempts its matches from `auto_create`.
+    #[key(default = [], equivalent = "`destinations`")]
+    pub destinations: Vec<Destination>,
+    /// Whether the first use creates a queue or topic that is not in `destinations`. Temporary destinations,
+    /// advisory topics and dead-letter queues are always created.
+    #[key(default = true, equivalent = "the `admin` right of an `authorizationEntry`")]
+    pub auto_create: bool,
+    /// Named rules that copy the messages of some destinations to others. Every matching rule applies.
+    #[key(equivalent = "`compositeQueue`, `compositeTopic`, `mirroredQueue`")]
+    pub forwards: Named<ForwardConfig>,
+    /// Named sets of virtual topics. `VirtualTopic.>` needs no table.
+    #[key(equivalent = "`virtualTopic`")]
+    pub virtual_topics: Named<VirtualTopicConfig>,
     /// Bridges that forward messages to or from other brokers. Each table has the name of the other broker.
     /// Requires the `bridge` feature.
     #[key(equivalent = "`networkConnectors`")]

@@ -18,6 +18,7 @@ mod queue_or_topic;
 mod quotas;
 mod redelivery;
 mod replication;
+mod routing;
 mod store;
 mod templates;
 pub(crate) mod unsupported;
@@ -39,6 +40,7 @@ pub use network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
 pub use policies::{FullPolicyConfig, PolicyConfig};
 pub use queue_or_topic::PatternConfig;
 pub use replication::ReplicationConfig;
+pub use routing::{ForwardConfig, VirtualTopicConfig};
 pub use store::StoreConfig;
 pub use templates::TemplateConfig;
 

@@ -53,6 +53,10 @@ pub struct PolicyConfig {
     /// Overrides `broker.dead_letter_expiration`.
     #[key(equivalent = "`expiration` of a `deadLetterStrategy`")]
     pub dead_letter_expiration: Option<Duration>,
+    /// The queue for expired messages, instead of the dead-letter queue. `{name}` stands for the source, as in
+    /// `dead_letter_queue`.
+    #[key(expects = DEAD_LETTER_QUEUE, equivalent = "Artemis's `expiry-address`")]
+    pub expiry_queue: Option<Setting<String>>,
     /// Makes each matching queue or topic subscription keep only the newest waiting message for each value of
     /// this property.
     #[key(non_empty, expects = "a property name")]

@@ -54,3 +54,30 @@ async fn listeners_work_with_retained_messages_composite_queues_and_wildcards(ap
     app.settled(relay::LATE).await.acked().times(1);
     app.settled(relay::MERGE).await.acked().times(2);
 }
+
+#[jms_listener(id = "tap", queue = "Sub.tap.mirror.large", send_to = "tapped")]
+async fn tap(number: u32) -> u32 {
+    number
+}
+
+#[corriere::test]
+async fn routing_tables_configure_the_broker(app: TestApp) {
+    let config = r#"
+        [broker]
+        auto_create = false
+        destinations = ["tapped", "Sub.tap.mirror.large"]
+        [broker.forwards]
+        split = { queue = "orders", to = ["large"], selector = "size > 1" }
+        mirror = { queue = "large", to = ["topic://mirror.{name}"], forward_only = false }
+        [broker.virtual_topics]
+        mirrors = { topic = "mirror.>", prefix = "Sub.*." }
+    "#;
+    let app = app.config(config).listeners(tap::DEFS).start().await;
+    let template = app.application().template().unwrap();
+    for size in [1, 2] {
+        template.to("orders").property("size", size).convert_and_send(&size).await.unwrap();
+    }
+    assert_eq!(app.take_one::<u32>("tapped").await, 2);
+    assert_eq!([app.take_one::<u32>("orders").await, app.take_one::<u32>("large").await], [1, 2]);
+    assert!(template.convert_and_send_to("undeclared", &3).await.is_err());
+}

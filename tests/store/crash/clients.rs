@@ -23,6 +23,7 @@ use corriere_core::{
 use crate::crash::harness::Harness;
 use crate::crash::history::{FailureKind, TransactionMode};
 use crate::crash::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
+use crate::crash::runner::FORWARDING_QUEUE;
 use crate::crash::selection;
 use corriere_tests::random::Random;
 
@@ -293,8 +294,14 @@ impl Harness {
         let (producer, connection) = (client.producer, client.connection);
         let mut message = Message::bytes(body(&id, spec.size));
         selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));
+        // Forwarding rules must give the same guarantees as the composite that they stand for.
+        let address = if to.is_composite() && id.sequence % 2 == 1 {
+            Destination::queue(FORWARDING_QUEUE).expect("valid queue name")
+        } else {
+            to.clone()
+        };
         let headers = message.headers_mut();
-        headers.destination = Some(to.clone());
+        headers.destination = Some(address);
         headers.message_id = Some(id);
         headers.timestamp = now;
         headers.expiration =

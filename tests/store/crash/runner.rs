@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use corriere_broker::BrokerConfig;
 use corriere_broker::fs::CrashMode;
-use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_broker::{BrokerConfig, ForwardRule};
+use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
 
 use crate::crash::clients::MessageSpec;
 use crate::crash::coverage::Coverage;
@@ -44,12 +44,31 @@ pub(crate) struct Failure {
     pub(crate) disk_log: Vec<String>,
 }
 
+/// The queue whose messages are forwarded to the members of [`Target::All`].
+pub(crate) const FORWARDING_QUEUE: &str = "forwarded.to.everything";
+
+fn forward(from: &str, to: &str, selector: &str) -> ForwardRule {
+    ForwardRule {
+        name: from.to_owned(),
+        from: DestinationPattern::queue(from).expect("valid pattern"),
+        to: Destination::queue(to).expect("valid destinations").members().collect(),
+        selector: Selector::parse_optional(selector).expect("valid selector"),
+        is_forward_only: true,
+    }
+}
+
 /// Returns a configuration with little memory, to force paging of bodies and index entries.
 pub(crate) fn config() -> BrokerConfig {
     BrokerConfig {
         memory_limit: 24 * 1024,
         index_cache_size: 0,
         send_timeout: Duration::from_millis(500),
+        // Two routes lead to `a`, and no message has the color that leads to `nowhere`.
+        forwards: vec![
+            forward(FORWARDING_QUEUE, "a,topic://t,further", ""),
+            forward("further", "b,topic://u,a", "color IS NOT NULL"),
+            forward("further", "nowhere", "color = 'none'"),
+        ],
         ..BrokerConfig::default()
     }
 }

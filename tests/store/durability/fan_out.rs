@@ -2,7 +2,8 @@
 //! wildcard subscriptions still receive messages after a crash.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::{DeliveryMode, Destination, Error, Message, SendOptions, Session};
+use corriere_core::virtual_topics::VirtualTopics;
+use corriere_core::{DeliveryMode, Destination, DestinationPattern, Error, Message, SendOptions, Session};
 use corriere_tests::broker_helpers::vm_connection;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
@@ -151,4 +152,28 @@ async fn recipients_that_do_not_fit_in_one_record_all_receive_the_message() {
     broker.send(&Destination::topic("VirtualTopic.t").unwrap(), 1..=1).await;
     let broker = env.restart(broker, Shutdown::Kill);
     consume_at_once(&broker, &queues, &[Message::text("m1")]).await;
+}
+
+#[tokio::test]
+async fn selector_aware_queue_remembers_its_selectors_after_a_restart() {
+    let (mut env, group) = (TestEnv::simulated(), queue("Sub.g.events"));
+    let topics = DestinationPattern::topic("events").unwrap();
+    env.config.virtual_topics.push(VirtualTopics {
+        topics,
+        prefix: "Sub.*.".to_owned(),
+        is_selector_aware: true,
+    });
+    let broker = env.start();
+    let session = broker.session(Auto).await;
+    for selector in ["color = 'red'", "color = 'blue'"] {
+        session.create_consumer_with_selector(&group, selector).await.unwrap().close().await.unwrap();
+    }
+    let broker = env.restart(broker, Shutdown::Kill);
+    let (session, topic) = (broker.session(Auto).await, Destination::topic("events").unwrap());
+    for color in ["red", "blue", "grey"] {
+        let mut message = Message::text("x");
+        message.set_property("color", color).unwrap();
+        session.send(&topic, &message, &SendOptions::default()).await.unwrap();
+    }
+    assert_eq!(broker.counts(&group).pending, 2);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::SendMessage;
-use corriere_core::{Destination, ProducerId, Timestamp};
+use corriere_core::{Destination, Message, ProducerId, Timestamp};
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ProducerKey, RequestId, TransactionKey, transaction_key};
@@ -40,6 +40,8 @@ pub(crate) enum Resource {
 #[derive(Clone, Debug)]
 pub(crate) struct Demand {
     pub(crate) destination: Destination,
+    /// The message, on which the recipients of `destination` can depend.
+    pub(crate) message: Arc<Message>,
     pub(crate) size: u64,
     /// Whether the sending session had unsettled deliveries. If so, the broker assumes that the send comes
     /// from a running message handler.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
-use corriere_core::{Destination, RedeliveryPolicy, SessionId, Timestamp, TransactionId};
+use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
 use crate::admin::status::ConsumerStatus;
@@ -201,6 +201,10 @@ impl Consumer {
             self.keep_waiting(queue);
         }
         self.has_demand || self.was_stalled
+    }
+
+    pub(crate) fn selector(&self) -> Option<&Selector> {
+        self.subscribe.selector.as_ref()
     }
 
     pub(crate) fn has_demand(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The binding table, which connects destination names to wildcard, composite and virtual-topic recipients.
+//! The binding table, which connects destination names to their other recipients and to forwarding rules.
 //!
 //! The table is a trie of name segments. A lookup follows only the branches that match the name, so its cost
 //! does not depend on the number of other bindings.
@@ -18,11 +18,13 @@ pub(super) enum Binding {
     /// Copies a topic's messages to the consumer queue of a virtual topic, or to the subscriptions of a
     /// wildcard or composite topic.
     Forward(Destination),
-    /// Copies a virtual topic's messages to the queue of the named consumer group, and creates the queue if
-    /// necessary. A consumer of `Consumer.<group>.VirtualTopic.>` owns this binding.
+    /// Copies a virtual topic's messages to the queue with this prefix, such as `Consumer.<group>.`, and creates
+    /// the queue if necessary. A consumer of `Consumer.<group>.VirtualTopic.>` owns this binding.
     Group(Arc<str>, ConsumerKey),
     /// Attaches a wildcard consumer to each matching queue when the queue is created.
     Consumer(ConsumerKey),
+    /// Applies the forwarding rule with this index in the configuration.
+    Rule(usize),
 }
 
 #[derive(Debug, Default)]

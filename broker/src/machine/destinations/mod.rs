@@ -8,6 +8,7 @@ mod registry;
 mod renames;
 mod retained;
 mod routing;
+mod selection;
 mod temporary;
 mod topic;
 

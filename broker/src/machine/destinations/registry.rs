@@ -10,6 +10,7 @@ use corriere_core::{Destination, Message, Selector, Timestamp};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 use super::bindings::{Binding, Bindings};
+use super::selection::Selection;
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::admin::stats::DestinationStats;
@@ -49,7 +50,11 @@ pub(crate) struct Destinations {
     /// The queues of shared non-durable subscriptions, keyed by subscription name.
     shared: HashMap<Arc<str>, QueueKey, DefaultHashBuilder>,
     /// Newly created queues that have yet to be matched against wildcard consumers.
-    new_queues: Vec<QueueKey>,
+    pub(super) new_queues: Vec<QueueKey>,
+    /// The selectors of the selector-aware queues that have had a consumer.
+    pub(super) selections: BTreeMap<Destination, Selection>,
+    /// The entries of `config.destinations` without wildcards.
+    declared: BTreeSet<Destination>,
     last_key: u64,
     /// The destinations whose creation (`true`) or deletion (`false`) has yet to be published as an advisory.
     changes: VecDeque<(Destination, bool)>,
@@ -61,7 +66,23 @@ impl Destinations {
             .policies
             .iter()
             .any(|policy| policy.limits.memory_limit.is_some() || policy.limits.max_messages.is_some());
-        Self { config, has_send_limits, ..Self::default() }
+        let mut bindings = Bindings::default();
+        for (index, rule) in config.forwards.iter().enumerate() {
+            bindings.insert(rule.from.as_destination(), &Binding::Rule(index));
+        }
+        let declared: BTreeSet<_> =
+            config.destinations.iter().filter(|it| it.is_physical()).cloned().collect();
+        let mut destinations = Self { config, has_send_limits, bindings, ..Self::default() };
+        for destination in &declared {
+            destinations.find_or_create(destination);
+        }
+        // There are no consumers yet, and every start creates these queues again.
+        destinations.new_queues.clear();
+        Self { declared, ..destinations }
+    }
+
+    pub(crate) fn is_declared(&self, destination: &Destination) -> bool {
+        self.declared.contains(destination)
     }
 
     pub(crate) fn queue(&self, key: QueueKey) -> Option<&Queue> {
@@ -147,7 +168,7 @@ impl Destinations {
         if !is_topic && !is_internal(destination) {
             self.sorted_queue_names.insert(name);
         }
-        if let Some(source) = forwarded_from(destination) {
+        if let Some(source) = forwarded_from(&self.config, destination) {
             let binding = Binding::Forward(self.name(target)?.clone());
             self.bindings.insert(&source, &binding);
         }
@@ -409,7 +430,7 @@ impl Destinations {
         message: &Message,
         budget: &mut WorkBudget,
     ) -> Option<bool> {
-        for to in self.recipients(destination) {
+        for to in self.recipients_of(destination, Some(message)) {
             let topic = match self.find(&to) {
                 Some(Target::Topic(topic)) => self.topics.get(&topic).expected()?,
                 None if to.is_topic() || to.is_temporary() => continue,
@@ -563,8 +584,12 @@ impl Destinations {
                 self.topics.values().map(|it| (&it.destination, &it.usage, it.queues().next().is_none()));
             queues.chain(topics).filter_map(move |(destination, usage, is_empty)| {
                 // The consumer queue of a virtual topic must collect messages while its consumers are offline.
-                let is_exempt = destination.is_temporary() || destination.virtual_topic().is_some();
-                (!is_exempt && usage.observe(is_empty, now)? >= timeout).then_some(destination)
+                let is_exempt = destination.is_temporary()
+                    || self.config.virtual_topic(destination).is_some()
+                    || self.is_declared(destination);
+                let is_idle = !is_exempt && usage.observe(is_empty, now)? >= timeout;
+                // A destination that no client could create again must stay.
+                (is_idle && self.config.may_create(destination)).then_some(destination)
             })
         })
     }
@@ -578,8 +603,9 @@ impl Destinations {
             Some(Target::Queue(_)) => _ = self.sorted_queue_names.remove(destination.name()),
             None => {}
         }
-        if let Some(source) = forwarded_from(destination) {
+        if let Some(source) = forwarded_from(&self.config, destination) {
             self.bindings.remove(&source, &Binding::Forward(destination.clone()));
+            self.selections.remove(destination);
         }
     }
 
@@ -672,6 +698,6 @@ impl Destinations {
 }
 
 /// Returns the topic or topic pattern whose messages are forwarded to `destination`, if any.
-fn forwarded_from(destination: &Destination) -> Option<Destination> {
-    if destination.is_physical() { destination.virtual_topic() } else { Some(destination.clone()) }
+fn forwarded_from(config: &BrokerConfig, destination: &Destination) -> Option<Destination> {
+    if destination.is_physical() { config.virtual_topic(destination) } else { Some(destination.clone()) }
 }

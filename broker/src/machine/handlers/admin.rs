@@ -231,12 +231,17 @@ impl Machine {
             remove_dead_letter_properties(&mut message);
         }
         let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
+        // The other recipients of a queue's forwarding rules have had their copies of a retried message.
+        let retry_queue = match destination {
+            Some(to) if matches!(action, AdminAction::Retry) && !to.is_topic() => self.destinations.find(to),
+            _ => None,
+        };
         // A message stays where it is if it is too expensive to route.
         let has_recipients = |to| {
             self.check_routing_cost(&message).is_ok()
                 && self.destinations.has_recipients(to, &message, &mut WorkBudget::default()) == Some(true)
         };
-        if !destination.is_some_and(has_recipients) {
+        if retry_queue.is_none() && !destination.is_some_and(has_recipients) {
             return self.transfers.count(request, |counts| counts.without_destination += 1);
         }
         let (source, reason) = match action {
@@ -245,7 +250,11 @@ impl Machine {
             _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
         };
         let removal = source.as_ref().and_then(|source| source.store_operation());
-        let Some(routed) = self.route_send(Arc::new(message), NO_CONNECTION).expected() else { return };
+        let routed = match retry_queue {
+            Some(queue) => Some(self.route(Arc::new(message), queue, NO_CONNECTION)),
+            None => self.route_send(Arc::new(message), NO_CONNECTION),
+        };
+        let Some(routed) = routed.expected() else { return };
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
             self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });

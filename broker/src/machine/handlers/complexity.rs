@@ -36,7 +36,8 @@ impl Machine {
         // A broker has a guard if it has users. `check_user_selectors` has then limited each of them, and a subscriber
         // must not be able to make another user's send fail.
         let has_users = self.destinations.config().schedule_guard.is_some();
-        let needs_check = to.is_composite() || (to.is_topic() && size > ORDINARY_HEADER_BYTES && !has_users);
+        let may_publish = to.is_topic() || self.destinations.has_forward_rules();
+        let needs_check = to.is_composite() || (may_publish && size > ORDINARY_HEADER_BYTES && !has_users);
         if !needs_check || self.destinations.is_routing_affordable(to, size) {
             return Ok(());
         }

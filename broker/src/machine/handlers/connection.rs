@@ -30,6 +30,7 @@ impl Machine {
         }
         if let Some(destination) = destination {
             check_sendable(destination)?;
+            self.destinations.check_declared(destination)?;
         }
         self.destinations.temporaries().check_exists(destination)?;
         let bytes = destination.map_or(0, footprint::of_destination);

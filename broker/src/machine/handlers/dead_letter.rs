@@ -70,7 +70,11 @@ impl Machine {
         let Some(entry) = queue.backlog().get(at.position).expected() else { return };
         let origin = queue.source_of(entry);
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
-        let Some(dlq) = queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate) else {
+        let dlq = match failure {
+            Some(_) => queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate),
+            None => queue.policy().expiry_queue(&origin, entry.message().is_persistent()),
+        };
+        let Some(dlq) = dlq else {
             let reason = match failure {
                 Some(_) if is_duplicate => DiscardReason::Duplicate,
                 Some(_) => DiscardReason::Undeliverable,

@@ -44,6 +44,10 @@ impl Machine {
             ));
         }
         check_physical(destination, "deleted")?;
+        if self.destinations.is_declared(destination) {
+            let reason = "it is declared in `broker.destinations`; purge it, or remove the declaration";
+            return Err(invalid_destination(destination, reason));
+        }
         if let Some(reason) =
             self.destinations.find(destination).and_then(|target| self.reason_in_use(target))
         {
@@ -78,7 +82,7 @@ impl Machine {
             Some(Target::Queue(key)) => {
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
                 self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
-                if destination.virtual_topic().is_some() {
+                if self.destinations.config().virtual_topic(destination).is_some() {
                     let binding = SubscriptionName::for_virtual_queue(destination);
                     self.writes.record(StoreOperation::RemoveSubscription(binding));
                 }

@@ -60,6 +60,7 @@ impl Machine {
     fn demand(&self, request: &SendRequest, send: &SendMessage) -> Option<Demand> {
         Some(Demand {
             destination: send.message.headers().destination.clone().expected()?,
+            message: Arc::clone(&send.message),
             size: send.message.size() as u64,
             is_from_handler: self.clients.session_has_unacked(request.producer_key()),
             user: self.clients.allowance_user(request.connection),

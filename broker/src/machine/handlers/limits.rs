@@ -11,6 +11,7 @@
 //!   in use, because one user can take all of the reserve and the overdraft.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Event, ProviderError};
 use corriere_core::{Destination, DiscardReason};
@@ -61,15 +62,21 @@ impl Machine {
 
     /// Splits the memory demand of a send that fans out into one `Demand` per recipient destination. Returns
     /// an empty list if the send does not fan out.
-    fn split_demand(&self, demand: &Demand) -> Vec<Demand> {
-        let to = &demand.destination;
-        if to.is_physical() && self.destinations.forwards(to).is_empty() {
-            return Vec::new();
+    fn split_demand(&mut self, demand: &Demand) -> Vec<Demand> {
+        let (to, mut parts) = (&demand.destination, Vec::new());
+        if to.is_physical() && self.destinations.is_direct(to) {
+            return parts;
         }
-        self.destinations
-            .recipients(to)
-            .map(|destination| Demand { destination, user: demand.user.clone(), ..*demand })
-            .collect()
+        for member in to.members() {
+            // A queue that does not select the message must neither block it nor drop others for it.
+            let routes = self.destinations.routes(&member, Some(&demand.message));
+            self.context.budget().charge_admission(routes.cost);
+            for (destination, _) in routes.recipients {
+                let (message, user) = (Arc::clone(&demand.message), demand.user.clone());
+                parts.push(Demand { destination, message, user, ..*demand });
+            }
+        }
+        parts
     }
 
     /// Pages out messages to make room for a send. Returns the limit that still blocks the send, or `None` if
@@ -111,7 +118,7 @@ impl Machine {
         let share = self.exceeded_store_share(demand)?;
         let bytes = demand.size + ENTRY_BYTES;
         let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
-        for recipient in self.destinations.recipients(&demand.destination) {
+        for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
             cost += ADMISSION_COST;
             let Some(target) = self.destinations.find(&recipient) else { continue };
             let queued = self.destinations.queues_of(target).map(Queue::charged_bytes).max().unwrap_or(0);
@@ -182,7 +189,7 @@ impl Machine {
             return false;
         }
         let (remaining, mut needed) = (allowances.remaining(user), 0);
-        for recipient in self.destinations.recipients(&demand.destination) {
+        for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
             needed += self.allowance_bytes(self.destinations.find(&recipient), demand.size);
             if needed > remaining {
                 return false;

@@ -9,8 +9,10 @@ use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Sub
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
 
+use crate::config::BrokerConfig;
+use crate::forwarding::ForwardRule;
 use crate::internal;
-use crate::machine::errors::Expected;
+use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::footprint::{self, MATCH_BYTES, weight};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target};
 use crate::machine::queue::Queue;
@@ -36,6 +38,40 @@ impl Machine {
         // The delivery of a scheduled message has no sender who could pay for its target.
         let target = internal::job_target(destination);
         self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
+    }
+
+    /// Creates and charges the queues to which forwarding rules mirror `message`, because their names come from the
+    /// sender. Fails if such a name is invalid, so that a sender cannot evade a mirror.
+    pub(super) fn create_mirrors(
+        &mut self,
+        connection: ConnectionKey,
+        message: &Message,
+    ) -> Result<(), ProviderError> {
+        let (config, mut queues) = (self.destinations.config(), BTreeSet::new());
+        let Some(destination) = &message.headers().destination else { return Ok(()) };
+        if !config.forwards.iter().any(ForwardRule::is_mirror) {
+            return Ok(());
+        }
+        for member in destination.members().filter(|it| !self.destinations.is_direct(it)) {
+            let routes = self.destinations.routes(&member, Some(message));
+            if let Some(index) = routes.failed_rule {
+                let rule = &config.forwards[index].name;
+                let reason = format!(
+                    "`broker.forwards.{rule}` would turn its name into one that is too long or reserved"
+                );
+                return Err(invalid_destination(&member, reason));
+            }
+            for (to, _) in routes.recipients {
+                // The queues of consumer groups have payers of their own.
+                if !to.is_topic()
+                    && self.destinations.find(&to).is_none()
+                    && config.virtual_topic(&to).is_none()
+                {
+                    queues.insert(to);
+                }
+            }
+        }
+        self.create_charged(connection, queues.into_iter())
     }
 
     /// Returns the queues that other users' consumer groups need for the virtual topics among the `new` destinations.
@@ -151,7 +187,7 @@ impl Machine {
     ) -> Result<Option<(Charge, usize)>, ProviderError> {
         let Some(account) = self.clients.account(connection) else { return Ok(None) };
         let destination = &subscribe.destination;
-        if has_consumer_group(destination) {
+        if has_consumer_group(self.destinations.config(), destination) {
             account.check(Resource::Destinations, 0)?;
         }
         let bytes = footprint::of_subscription(subscribe)
@@ -194,8 +230,8 @@ impl Machine {
         }
         // The broker creates the queues of a consumer group on behalf of the group's wildcard consumer.
         let has_caused_queue = queue.usage().charge().is_none()
-            && queue.destination().virtual_topic().is_some()
-            && has_consumer_group(consumer.destination());
+            && self.destinations.config().virtual_topic(queue.destination()).is_some()
+            && has_consumer_group(self.destinations.config(), consumer.destination());
         let Some((charge, bytes)) = &mut consumer.charge else { return Ok(()) };
         if has_caused_queue {
             queue.usage().set_charge(charge.account().charge_unchecked(Resource::Destinations, 1));
@@ -271,7 +307,10 @@ impl Machine {
 }
 
 /// Returns whether a consumer of `destination` makes the broker create the consumer queues of virtual topics.
-fn has_consumer_group(destination: &Destination) -> bool {
+fn has_consumer_group(config: &BrokerConfig, destination: &Destination) -> bool {
     let names_group = |name: &str| name.starts_with("Consumer.") && !name.starts_with("Consumer.*.");
-    destination.members().any(|it| it.is_wildcard() && it.virtual_topic().is_some() && names_group(it.name()))
+    destination.members().filter(Destination::is_wildcard).any(|queue| {
+        (queue.virtual_topic().is_some() && names_group(queue.name()))
+            || config.virtual_topics.iter().any(|it| it.group_of(&queue).is_some())
+    })
 }

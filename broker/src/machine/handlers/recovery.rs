@@ -63,7 +63,7 @@ impl Machine {
             }
             if durable.subscription.is_virtual_queue() {
                 if let Ok(queue) = Destination::queue(&durable.subscription.name) {
-                    machine.destinations.find_or_create(&queue);
+                    machine.destinations.recover_consumer_queue(queue, durable.selector.as_deref());
                 }
                 continue;
             }

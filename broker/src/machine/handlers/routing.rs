@@ -4,9 +4,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::{ProviderError, Subscribe};
-use corriere_core::{DeliveryMode, Destination, Message};
+use corriere_core::{DeliveryMode, Destination, DiscardReason, Message};
 
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
@@ -44,7 +43,7 @@ impl Machine {
         sender: ConnectionKey,
     ) -> Option<RoutedMessage> {
         let destination = message.headers().destination.as_ref()?;
-        if !destination.is_composite() && self.destinations.forwards(destination).is_empty() {
+        if !destination.is_composite() && self.destinations.is_direct(destination) {
             let target = self.destinations.find_or_create(destination)?;
             return Some(self.route(message, target, sender));
         }
@@ -76,21 +75,20 @@ impl Machine {
         destination: &Destination,
         message: &Message,
     ) -> Vec<(Target, Destination)> {
-        let skips_queues =
-            message.is_bridged() && message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some();
         let mut targets = Vec::new();
-        for member in destination.members() {
-            let Some(target) = self.destinations.find_or_create(&member) else { continue };
-            targets.push((target, member.clone()));
-            for to in self.destinations.forwards(&member) {
-                if to.is_topic() {
-                    // A wildcard subscriber needs to know the topic to which the message was published.
-                    if let Some(topic) = self.destinations.find(&to).expected() {
-                        targets.push((topic, member.clone()));
-                    }
-                } else if !skips_queues && let Some(queue) = self.destinations.find_or_create(&to).expected()
-                {
-                    targets.push((queue, to));
+        for member in destination.members().filter(Destination::is_physical) {
+            let routes = self.destinations.routes(&member, Some(message));
+            self.context.budget().charge(routes.cost);
+            for queue in &routes.unselected {
+                self.report_discard(queue, DiscardReason::Unselected);
+            }
+            for (to, header) in routes.recipients {
+                let target = match self.destinations.find(&to) {
+                    Some(target) => Some(target),
+                    None => self.destinations.find_or_create(&to),
+                };
+                if let Some(target) = target.expected() {
+                    targets.push((target, header));
                 }
             }
         }
@@ -101,18 +99,19 @@ impl Machine {
     /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
     ///
     /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
-    /// must also survive a restart, so it is stored as a durable subscription that never holds messages.
+    /// must also survive a restart, so it is stored as a durable subscription that never holds messages. Its selector
+    /// holds those of a selector-aware queue.
     pub(super) fn bind_new_queues(&mut self) -> bool {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
             let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
             self.attach_wildcard_consumers(key, &queue);
-            if let Some(topic) = queue.virtual_topic() {
+            if let Some(topic) = self.destinations.config().virtual_topic(&queue) {
                 self.writes.record(StoreOperation::CreateSubscription {
                     subscription: SubscriptionName::for_virtual_queue(&queue),
                     topic,
                     no_local: false,
-                    selector: None,
+                    selector: self.destinations.stored_selection(&queue),
                     shared: true,
                 });
                 self.writes.on_complete(OnStored::VirtualQueue(queue));

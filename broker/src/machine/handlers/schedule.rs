@@ -261,7 +261,7 @@ impl Machine {
         let (schedule, count) =
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
         let mut next = self.scheduler.calendar().next(&schedule, count, due, now);
-        let message = job::delivery(job, target, &schedule, count, now);
+        let message = Arc::new(job::delivery(job, target, &schedule, count, now));
         let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
         self.context.budget().charge(2 * COPY_COST + cron_cost + message.header_size() as u64);
         if let Err(error) = self.check_routing_cost(&message) {
@@ -287,7 +287,7 @@ impl Machine {
         if !self.make_space_for_firing(&message, target, next.is_none()) {
             return false;
         }
-        let mut routed = self.route_send(Arc::new(message), NO_CONNECTION);
+        let mut routed = self.route_send(message, NO_CONNECTION);
         match &mut routed {
             Some(routed) if needs_store_share => self.charge_store_share(job::owner(job), routed),
             Some(routed) if next.is_none() => routed.set_store_charge(
@@ -330,9 +330,10 @@ impl Machine {
 
     /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
     /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
-    fn make_space_for_firing(&mut self, message: &Message, target: &Destination, is_last: bool) -> bool {
+    fn make_space_for_firing(&mut self, message: &Arc<Message>, target: &Destination, is_last: bool) -> bool {
         let demand = Demand {
             destination: target.clone(),
+            message: Arc::clone(message),
             size: message.size() as u64,
             is_from_handler: false,
             user: None,

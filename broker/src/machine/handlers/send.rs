@@ -69,6 +69,9 @@ impl Machine {
         connection: ConnectionKey,
         message: &mut Arc<Message>,
     ) -> Result<(), ProviderError> {
+        if self.destinations.has_forward_rules() {
+            self.create_mirrors(connection, message)?;
+        }
         self.divert_if_scheduled(connection, message)?;
         self.create_for_send(connection, message.headers().destination.as_ref().ok_or_else(no_destination)?)
     }
@@ -91,6 +94,7 @@ impl Machine {
             return Err(invalid_destination(destination, "the message has no id"));
         }
         internal::check(destination)?;
+        self.destinations.check_declared(destination)?;
         self.check_send_cost(&send.message)?;
         DuplicateKey::of(&send.message, self.destinations.config())?;
         Ok(())
@@ -103,7 +107,10 @@ impl Machine {
         if !headers.is_persistent() || to.is_temporary() {
             return false;
         }
-        !to.is_topic() || self.destinations.recipients(to).any(|to| self.stores_copy(sender, &to, message))
+        if !to.is_topic() && !self.destinations.has_forward_rules() {
+            return true;
+        }
+        self.destinations.recipients_of(to, Some(message)).any(|to| self.stores_copy(sender, &to, message))
     }
 
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only

@@ -32,6 +32,7 @@ impl Machine {
         let (key, destination) = ((connection, subscribe.subscription), &subscribe.destination);
         self.clients.check_unused(key)?;
         check_subscribable(subscribe)?;
+        self.destinations.check_declared(destination)?;
         if destination.is_temporary() {
             self.owned_temporary(connection, destination)?;
         }
@@ -73,6 +74,9 @@ impl Machine {
             && consumer.attach(queue)
         {
             self.context.schedule_queue(queue);
+        }
+        if let Some(consumer) = self.clients.consumer(key) {
+            self.destinations.remember_selector(queue, consumer.selector());
         }
     }
 

@@ -34,6 +34,8 @@ pub(crate) struct Policy {
     pub(crate) dead_letter_expiration: Option<Duration>,
     /// The name of the dead-letter queue, which may contain [`SOURCE_PLACEHOLDER`].
     dlq_template: Option<String>,
+    /// The same for expired messages, if they have a queue of their own.
+    expiry_template: Option<String>,
     dead_letter_non_persistent: bool,
 }
 
@@ -43,7 +45,7 @@ impl Policy {
         let job_target = internal::job_target(destination);
         let policy = policy.filter(|_| job_target.is_none());
         let is_dlq =
-            !destination.is_topic() && !destination.is_temporary() && is_dlq(config, destination.name());
+            !destination.is_topic() && !destination.is_temporary() && config.is_dlq(destination.name());
         let dlq_template = match policy
             .map(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
             .unwrap_or_default()
@@ -68,6 +70,7 @@ impl Policy {
             last_value_key: policy.filter(|_| !is_dlq).and_then(|policy| policy.last_value_key.clone()),
             dead_letter_expiration: Some(expiration).filter(|it| !it.is_zero()),
             dlq_template: dlq_template.map(str::to_owned),
+            expiry_template: policy.filter(|_| !is_dlq).and_then(|policy| policy.expiry_queue.clone()),
             dead_letter_non_persistent: policy
                 .and_then(|policy| policy.dead_letter_non_persistent)
                 .unwrap_or(config.dead_letter_non_persistent),
@@ -87,18 +90,34 @@ impl Policy {
         is_persistent: bool,
         is_duplicate: bool,
     ) -> Option<Destination> {
-        let name = self.dlq_name(source, is_persistent)?;
         let suffix = if is_duplicate { DUPLICATES_SUFFIX } else { "" };
+        self.queue_named(self.dlq_template.as_ref()?, source, is_persistent, suffix)
+    }
+
+    /// Returns the queue for an expired message from `source`, or `None` to discard the message.
+    pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
+        let template = self.expiry_template.as_ref().or(self.dlq_template.as_ref())?;
+        self.queue_named(template, source, is_persistent, "")
+    }
+
+    fn queue_named(
+        &self,
+        template: &str,
+        source: &Destination,
+        is_persistent: bool,
+        suffix: &str,
+    ) -> Option<Destination> {
+        let name = self.dlq_name(template, source, is_persistent)?;
         // A name that is too long must not cost the message.
         [&name, SHARED_DLQ].into_iter().find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
     }
 
-    fn dlq_name(&self, source: &Destination, is_persistent: bool) -> Option<String> {
+    fn dlq_name(&self, template: &str, source: &Destination, is_persistent: bool) -> Option<String> {
         if source.is_temporary() || !(is_persistent || self.dead_letter_non_persistent) {
             return None;
         }
         let source = format!("{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
-        let name = self.dlq_template.as_ref()?.replace(SOURCE_PLACEHOLDER, &source);
+        let name = template.replace(SOURCE_PLACEHOLDER, &source);
         // The default prefixes do not count towards the name length limit, so every destination can have a DLQ.
         Some(if name.len() > Destination::MAXIMUM_NAME_BYTES {
             INDIVIDUAL_DLQ.replace(SOURCE_PLACEHOLDER, &source)
@@ -121,6 +140,27 @@ impl BrokerConfig {
     pub fn dead_letter_queue(&self, source: &Destination) -> Option<String> {
         Policy::resolve(self, source).dlq(source, true, false).map(|dlq| dlq.name().to_owned())
     }
+
+    /// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
+    /// whether broker-wide or in a destination policy. Expiry queues are dead-letter queues too.
+    pub(crate) fn is_dlq(&self, name: &str) -> bool {
+        let name = name.strip_suffix(DUPLICATES_SUFFIX).unwrap_or(name);
+        let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
+            Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
+            None => name == template,
+        };
+        let strategies = self.policies.iter().filter_map(|policy| policy.dead_letter_strategy);
+        let names =
+            self.policies.iter().map(|policy| &policy.dead_letter_queue).chain([&self.dead_letter_queue]);
+        strategies
+            .chain([self.dead_letter_strategy])
+            .filter_map(template_of)
+            .any(|it| matches(it) || name == SHARED_DLQ)
+            || names
+                .chain(self.policies.iter().map(|policy| &policy.expiry_queue))
+                .flatten()
+                .any(|template| matches(template))
+    }
 }
 
 fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
@@ -129,22 +169,4 @@ fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
         DeadLetterStrategy::Shared => Some(SHARED_DLQ),
         DeadLetterStrategy::Discard => None,
     }
-}
-
-/// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
-/// whether broker-wide or in a destination policy.
-fn is_dlq(config: &BrokerConfig, name: &str) -> bool {
-    let name = name.strip_suffix(DUPLICATES_SUFFIX).unwrap_or(name);
-    let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
-        Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
-        None => name == template,
-    };
-    let strategies = config.policies.iter().filter_map(|policy| policy.dead_letter_strategy);
-    let names =
-        config.policies.iter().map(|policy| &policy.dead_letter_queue).chain([&config.dead_letter_queue]);
-    strategies
-        .chain([config.dead_letter_strategy])
-        .filter_map(template_of)
-        .any(|it| matches(it) || name == SHARED_DLQ)
-        || names.flatten().any(|template| matches(template))
 }

@@ -88,6 +88,17 @@ fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &s
     {
         text.push_str("queue = \"orders.>\"\n");
     }
+    if inner.is_some_and(|inner| inner.starts_with("forwards.")) {
+        if !matches!(key.name, "queue" | "topic") {
+            text.push_str("queue = \"orders\"\n");
+        }
+        if key.name != "to" {
+            text.push_str("to = [\"audit\"]\n");
+        }
+    }
+    if inner.is_some_and(|inner| inner.starts_with("virtual_topics.")) && key.name != "topic" {
+        text.push_str("topic = \"events.>\"\n");
+    }
     if inner.is_some_and(|inner| inner.starts_with("bridges.")) && key.name != "url" {
         text.push_str("url = \"tcp://127.0.0.1:61616\"\n");
     }
@@ -104,6 +115,9 @@ fn parser_and_json_schema_agree_on_every_key() {
     };
     let check = |table: &TableSchema, inner: Option<&str>, key: &KeySchema| {
         let Samples { mut valid, invalid, invalid_for_parser } = samples(key.kind);
+        if key.name == "selector" && inner.is_some_and(|inner| inner.starts_with("forwards.")) {
+            valid = strings(&["\"size > 1\""]);
+        }
         valid.extend(key.default.into_iter().chain(key.activemq).map(str::to_owned));
         for value in valid {
             let text = with_key(table, inner, key, &value);

@@ -27,7 +27,7 @@ pub(super) struct Acceptors {
 impl Acceptors {
     /// Validates the users, certificates and listen addresses without binding any port.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
-        let network = match network::build(&table.network) {
+        let network = match network::build(table) {
             Ok(network) => network,
             Err(error) => return problems.push(error),
         };
@@ -53,7 +53,7 @@ impl Acceptors {
         if table.listen.is_some() {
             corriere_net::raise_descriptor_limit();
         }
-        let network = network::build(config)?;
+        let network = network::build(table)?;
         let limit = network.max_connections();
         if config.max_connections.is_some_and(|configured| configured > limit) {
             tracing::warn!(

@@ -27,18 +27,19 @@ use corriere_broker::fs::Disk;
 use corriere_broker::journal::{JournalOptions, JournalStore, OpenError};
 use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{
-    Broker, BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy,
+    Broker, BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, ForwardRule, FullPolicy,
 };
 use corriere_core::Clock;
 use corriere_core::provider::ProviderError;
+use corriere_core::virtual_topics::VirtualTopics;
 
 use self::acceptors::Acceptors;
 pub use self::cluster::Cluster;
 use super::Error;
 use super::standby::Standby;
 use crate::config::{
-    ConfigError, ConfigErrors, DeadLetterConfig, Document, EmbeddedBrokerConfig, FullPolicyConfig,
-    PolicyConfig,
+    ConfigError, ConfigErrors, DeadLetterConfig, Document, EmbeddedBrokerConfig, ForwardConfig,
+    FullPolicyConfig, PolicyConfig, VirtualTopicConfig,
 };
 
 /// Journal segment lengths are rounded down to a multiple of this size.
@@ -95,14 +96,19 @@ impl EmbeddedBroker {
             });
         }
         if let Err(error) = settings(table).validate() {
-            let names = table.policies.values().map(|policy| &policy.dead_letter_queue);
+            let names = table.policies.values().flat_map(|it| [&it.dead_letter_queue, &it.expiry_queue]);
             let mut checked = [&table.scheduler_time_zone]
                 .into_iter()
                 .chain(&table.dead_letter_queue)
-                .chain(names.flatten());
-            if let Some(setting) = checked.find(|setting| setting.value == error.value) {
-                let (location, reason) = (setting.location.clone(), error.reason);
-                problems.push(ConfigError::Invalid { location, reason });
+                .chain(names.flatten())
+                .chain(table.virtual_topics.values().map(|it| &it.prefix));
+            let location = match error.setting {
+                "forwards" => table.forwards.get(&error.value).map(|rule| &rule.location),
+                "destinations" => table.explicit.get("destinations"),
+                _ => checked.find(|setting| setting.value == error.value).map(|setting| &setting.location),
+            };
+            if let Some(location) = location {
+                problems.push(ConfigError::Invalid { location: location.clone(), reason: error.reason });
             }
         }
         #[cfg(feature = "bridge")]
@@ -301,7 +307,29 @@ pub(crate) fn settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
         duplicate_id_window: table.duplicate_id_window,
         scheduler_time_zone: table.scheduler_time_zone.value.clone(),
         policies: table.policies.values().map(policy).collect(),
+        destinations: table.destinations.clone(),
+        auto_create: table.auto_create,
+        forwards: table.forwards.iter().map(|(name, rule)| forward_rule(name, rule)).collect(),
+        virtual_topics: table.virtual_topics.values().map(virtual_topics).collect(),
         ..BrokerConfig::default()
+    }
+}
+
+fn forward_rule(name: &str, table: &ForwardConfig) -> ForwardRule {
+    ForwardRule {
+        name: name.to_owned(),
+        from: table.pattern.value.clone(),
+        to: table.to.clone(),
+        selector: table.selector.clone(),
+        is_forward_only: table.forward_only,
+    }
+}
+
+fn virtual_topics(table: &VirtualTopicConfig) -> VirtualTopics {
+    VirtualTopics {
+        topics: table.topic.clone(),
+        prefix: table.prefix.value.clone(),
+        is_selector_aware: table.selector_aware,
     }
 }
 
@@ -314,6 +342,7 @@ fn policy(table: &PolicyConfig) -> DestinationPolicy {
         dead_letter_non_persistent: table.dead_letter_non_persistent,
         dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
         dead_letter_expiration: table.dead_letter_expiration,
+        expiry_queue: table.expiry_queue.clone().map(|name| name.value),
         last_value_key: table.last_value_key.clone(),
         share_duplicate_ids: table.share_duplicate_ids,
         limits: DestinationLimits {

@@ -10,18 +10,21 @@ use corriere_net::security::{Oidc, OidcOptions};
 use corriere_net::tls::ServerTls;
 use corriere_net::{Network, NetworkOptions};
 
-use crate::config::{ConfigError, NetworkConfig};
+#[cfg(any(feature = "security", feature = "tls"))]
+use crate::config::NetworkConfig;
+use crate::config::{ConfigError, EmbeddedBrokerConfig};
 
 /// Builds the connection limits, users and certificates that the acceptors share. This function blocks,
 /// because it reads files and hashes passwords.
-pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
+pub(super) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigError> {
+    let config = &broker.network;
     let default = NetworkOptions::default();
     Ok(Network::new(NetworkOptions {
         max_connections: config.max_connections.unwrap_or(default.max_connections),
         allow_anonymous: config.allow_anonymous,
         quotas: config.quotas.as_ref().map(|quotas| quotas.value.clone()).unwrap_or_default(),
         #[cfg(feature = "security")]
-        security: security(config)?,
+        security: security(broker)?,
         #[cfg(feature = "tls")]
         tls: tls(config)?,
         ..default
@@ -34,7 +37,8 @@ fn invalid(location: &crate::config::Location, reason: impl std::fmt::Display) -
 }
 
 #[cfg(feature = "security")]
-fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
+fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigError> {
+    let config = &broker.network;
     let file = config.users_file.as_ref();
     let external = external_login(config)?;
     let local = config.users_location();
@@ -55,6 +59,7 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
         users,
         users_file: file.map(|file| file.value.clone()),
         rules: rules(config),
+        virtual_topics: broker.virtual_topics.values().map(super::virtual_topics).collect(),
         temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
         xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
         external,

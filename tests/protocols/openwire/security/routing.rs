@@ -8,6 +8,7 @@ use super::*;
 const CONFIG: &str = r#"
 listen = ["tcp://127.0.0.1:0"]
 users = { alice = { password = "hunter2" }, bob = { password = "hunter2" } }
+virtual_topics = { events = { topic = "events.>" } }
 [broker.permissions]
 shop = { queue = "shop.>", read = ["*"], write = ["*"] }
 secret = { queue = "shop.secret" }
@@ -35,6 +36,7 @@ async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
         ("Consumer.a.VirtualTopic.private", "topic://VirtualTopic.private"),
         ("Consumer.a.*.private", "topic://VirtualTopic.private"),
         ("Consumer.>", "topic://VirtualTopic.>"),
+        ("Consumer.a.events.x", "topic://events.x"),
     ] {
         assert_fails(session.create_consumer(&name.parse().unwrap()).await, reason);
     }

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use corriere_core::Destination;
 use corriere_core::provider::{ProviderConnection, ProviderError};
+use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
@@ -65,6 +66,8 @@ pub struct SecurityOptions {
     /// The permission rules. If the list is empty, every client may read from and write to every destination.
     /// If it is not empty, destinations that match no rule are accessible only to the `admins` group.
     pub rules: Vec<Rule>,
+    /// The broker's virtual topics with configured names. Their consumer queues need read permission on the topic.
+    pub virtual_topics: Vec<VirtualTopics>,
     /// The groups that may create temporary destinations. Default: every client.
     pub temporary_destination_groups: Option<Vec<String>>,
     /// The groups that may use XA transactions, in addition to `admins`. Default: none.
@@ -116,7 +119,7 @@ impl Security {
         let security = Self {
             fixed_users: options.users,
             users_file: options.users_file,
-            rules: Rules::new(options.rules),
+            rules: Rules::new(options.rules, options.virtual_topics),
             temporary_destination_groups: options.temporary_destination_groups,
             xa_groups: options.xa_groups,
             external: options.external,

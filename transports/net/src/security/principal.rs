@@ -131,7 +131,11 @@ impl Principal {
         destination.members().try_for_each(|member| {
             self.check_rules(permission, &member)?;
             // Any use of a consumer queue creates the queue, which subscribes it to the topic.
-            member.virtual_topic().map_or(Ok(()), |topic| self.check_rules(Permission::Read, &topic))
+            let configured = self.rules.virtual_topics.iter().filter_map(|it| it.topic_of(&member));
+            for topic in member.virtual_topic().into_iter().chain(configured) {
+                self.check_rules(Permission::Read, &topic)?;
+            }
+            Ok(())
         })
     }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use corriere_core::DestinationPattern;
+use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
@@ -42,6 +43,8 @@ pub(super) type ConnectionKey = (usize, usize);
 pub(super) struct Rules {
     /// The rules, from the most specific pattern to the least specific pattern.
     sorted: RwLock<Vec<Rule>>,
+    /// The virtual topics with configured names, whose consumer queues need permission on the topic.
+    pub(super) virtual_topics: Vec<VirtualTopics>,
     /// The number of times that the rules have been replaced.
     version: AtomicU64,
     connections: Mutex<BTreeMap<ConnectionKey, Weak<dyn Reauthorize>>>,
@@ -49,8 +52,8 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    pub(super) fn new(rules: Vec<Rule>) -> Arc<Self> {
-        Arc::new(Self { sorted: RwLock::new(sort_by_specificity(rules)), ..Self::default() })
+    pub(super) fn new(rules: Vec<Rule>, virtual_topics: Vec<VirtualTopics>) -> Arc<Self> {
+        Arc::new(Self { sorted: RwLock::new(sort_by_specificity(rules)), virtual_topics, ..Self::default() })
     }
 
     pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Vec<Rule>> {

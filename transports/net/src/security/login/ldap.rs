@@ -383,13 +383,16 @@ mod tests {
             ca: None,
         });
         let login = ExternalLogin { ldap: Some(ldap.unwrap()), ..ExternalLogin::default() };
-        let rules = Rules::new(vec![Rule {
-            name: "q".to_owned(),
-            pattern: DestinationPattern::queue("q").unwrap(),
-            read: Vec::new(),
-            write: vec!["ldap:shop".to_owned()],
-            admin: Vec::new(),
-        }]);
+        let rules = Rules::new(
+            vec![Rule {
+                name: "q".to_owned(),
+                pattern: DestinationPattern::queue("q").unwrap(),
+                read: Vec::new(),
+                write: vec!["ldap:shop".to_owned()],
+                admin: Vec::new(),
+            }],
+            Vec::new(),
+        );
         let may_send = || {
             let principal = login.schedule_owner("ldap:eve", &rules);
             principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))

@@ -259,13 +259,16 @@ mod tests {
     #[test]
     fn absent_user_may_send_only_if_a_group_of_its_method_may() {
         let may_send = |user: &str, writer: &str, admin_groups: Vec<String>| {
-            let rules = Rules::new(vec![Rule {
-                name: "q".to_owned(),
-                pattern: DestinationPattern::queue("q").unwrap(),
-                read: vec!["cert:readers".to_owned()],
-                write: vec![writer.to_owned()],
-                admin: Vec::new(),
-            }]);
+            let rules = Rules::new(
+                vec![Rule {
+                    name: "q".to_owned(),
+                    pattern: DestinationPattern::queue("q").unwrap(),
+                    read: vec!["cert:readers".to_owned()],
+                    write: vec![writer.to_owned()],
+                    admin: Vec::new(),
+                }],
+                Vec::new(),
+            );
             let login = ExternalLogin { certificates: true, admin_groups, ..ExternalLogin::default() };
             let principal = login.most_privileged(user, &rules);
             principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))

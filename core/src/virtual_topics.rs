@@ -1,0 +1,104 @@
+//! Virtual topics with configured names. [`Destination::virtual_topic`] covers the default names.
+
+use crate::{Destination, DestinationPattern};
+
+/// A set of topics whose messages the broker copies to the queues named `prefix` + topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VirtualTopics {
+    /// The topics.
+    pub topics: DestinationPattern,
+    /// The segments that precede the topic in the name of a consumer queue, such as `Consumer.*.`.
+    pub prefix: String,
+    /// Whether a consumer queue gets only the messages that one of its consumers' selectors matches.
+    pub is_selector_aware: bool,
+}
+
+impl VirtualTopics {
+    /// Returns whether the prefix consists of literal and `*` segments, each followed by a dot.
+    #[must_use]
+    pub fn has_valid_prefix(&self) -> bool {
+        let Some(segments) = self.prefix.strip_suffix('.') else { return false };
+        segments.split('.').all(|it| !it.is_empty() && it != ">")
+            && DestinationPattern::queue(segments).is_ok()
+    }
+
+    /// Returns the topic whose messages are copied to `queue`. For a wildcard, the result covers the topics of all
+    /// matching queues.
+    #[must_use]
+    pub fn topic_of(&self, queue: &Destination) -> Option<Destination> {
+        if queue.is_topic() || queue.is_temporary() || queue.is_composite() {
+            return None;
+        }
+        let mut rest = queue.name();
+        for expected in self.prefix.split_terminator('.') {
+            if rest.split('.').next() == Some(">") {
+                break;
+            }
+            let (segment, tail) = rest.split_once('.')?;
+            if segment != expected && segment != "*" && expected != "*" {
+                return None;
+            }
+            rest = tail;
+        }
+        Destination::topic(&intersection(rest, self.topics.as_destination().name())?).ok()
+    }
+
+    /// Returns the start of the name of a consumer queue, such as `Consumer.billing.`, unless it has a wildcard.
+    #[must_use]
+    pub fn group_of<'a>(&self, queue: &'a Destination) -> Option<&'a str> {
+        self.topic_of(queue)?;
+        let (end, _) =
+            queue.name().match_indices('.').nth(self.prefix.matches('.').count().checked_sub(1)?)?;
+        let group = &queue.name()[..=end];
+        if group.split('.').any(|it| matches!(it, "*" | ">")) { None } else { Some(group) }
+    }
+}
+
+/// Returns the pattern for the names that match both patterns, or `None` if there are no such names.
+fn intersection(left: &str, right: &str) -> Option<String> {
+    let (mut left, mut right) = (left.split('.'), right.split('.'));
+    let mut segments: Vec<&str> = Vec::new();
+    loop {
+        match (left.next(), right.next()) {
+            (None, None) => break,
+            (Some(">"), next) => {
+                segments.extend(next.into_iter().chain(right));
+                break;
+            }
+            (next, Some(">")) => {
+                segments.extend(next.into_iter().chain(left));
+                break;
+            }
+            (Some("*"), Some(segment)) | (Some(segment), Some("*")) => segments.push(segment),
+            (Some(segment), Some(other)) if segment == other => segments.push(segment),
+            _ => return None,
+        }
+    }
+    Some(segments.join("."))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topic_and_group_are_derived_from_the_queue_name() {
+        let topics = DestinationPattern::topic("events.*.>").unwrap();
+        let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false };
+        for (name, topic, group) in [
+            ("Sub.a.events.x.y", Some("events.x.y"), Some("Sub.a.")),
+            ("Sub.a.>", Some("events.*.>"), Some("Sub.a.")),
+            ("*.a.*.x", Some("events.x"), None),
+            ("Sub.>", Some("events.*.>"), None),
+            (">", Some("events.*.>"), None),
+            ("Sub.a.events", None, None),
+            ("Sub.a.other.x", None, None),
+            ("Sub.a", None, None),
+            ("orders.>", None, None),
+        ] {
+            let queue = Destination::queue(name).unwrap();
+            assert_eq!(names.topic_of(&queue).as_ref().map(Destination::name), topic, "{name}");
+            assert_eq!(names.group_of(&queue), group, "{name}");
+        }
+    }
+}
