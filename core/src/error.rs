@@ -139,6 +139,14 @@ pub enum UrlError {
         /// A description of the error.
         reason: &'static str,
     },
+    /// The URL's scheme is not available here.
+    #[error("`{url}`: {reason}")]
+    Scheme {
+        /// The URL, without its options.
+        url: String,
+        /// What to use instead.
+        reason: &'static str,
+    },
     /// An option is unknown, duplicated or invalid.
     #[error(transparent)]
     Options(#[from] UrlOptionError),

@@ -24,6 +24,8 @@ pub mod xa;
 #[doc(hidden)]
 pub mod attempts;
 #[doc(hidden)]
+pub mod broker_url;
+#[doc(hidden)]
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;

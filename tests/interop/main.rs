@@ -12,6 +12,7 @@ mod asyncapi;
 mod broker_metrics;
 mod clients;
 mod console;
+mod discovery;
 mod examples;
 mod external;
 mod failover;

@@ -81,6 +81,9 @@ mod sql_store {}
 #[doc = include_str!("../../docs/guide/flow-control.md")]
 mod flow_control {}
 
+#[doc = include_str!("../../docs/guide/discovery.md")]
+mod discovery {}
+
 #[doc = include_str!("../../docs/guide/high-availability.md")]
 mod high_availability {}
 

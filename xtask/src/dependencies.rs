@@ -25,6 +25,7 @@ const AMQP: &str = "corriere-amqp";
 const HTTP: &str = "corriere-http";
 const RABBITMQ: &str = "corriere-rabbitmq";
 const BRIDGE: &str = "corriere-bridge";
+const DISCOVERY: &str = "corriere-discovery";
 const CONTAINER: &str = "corriere-container";
 const MACROS: &str = "corriere-macros";
 const FACADE: &str = "corriere";
@@ -57,7 +58,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         ADMIN | REPLICATION => (&[CORE, BROKER, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
-            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE],
+            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE, DISCOVERY],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[REPLICATION, CONTAINER]),

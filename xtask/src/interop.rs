@@ -17,6 +17,7 @@ use crate::{book, deny, soak};
 const PACKAGES: &[(&str, &str)] = &[
     ("chromium", "command -v chromium"),
     ("default-jdk-headless", "javac -version"),
+    ("iproute2", "PATH=$PATH:/usr/sbin:/sbin command -v ip"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
     ("libbtm-java", "test -e /usr/share/java/btm.jar"),
     (

@@ -113,6 +113,14 @@ pub struct EmbeddedBrokerConfig {
     /// Requires the `bridge` feature.
     #[key(equivalent = "`networkConnectors`")]
     pub bridges: Named<BridgeConfig>,
+    /// The multicast group to which the broker announces the first OpenWire address in `listen`. Requires the
+    /// `discovery` feature.
+    #[key(expects = "a URL such as \"multicast://default\"", equivalent = "`discoveryUri`")]
+    pub discovery: Option<Setting<String>>,
+    /// Whether `failover:` clients are told the addresses of this broker and of the brokers that its bridges are
+    /// connected to. Requires the `discovery` feature.
+    #[key(default = false, equivalent = "`updateClusterClients`, `updateClusterClientsOnRemove`")]
+    pub update_cluster_clients: bool,
     /// Directory for persistent messages. The broker uses a subdirectory with its own name. A relative path is
     /// resolved against the current directory. If unset, messages are held only in memory.
     #[key(expects = "a directory path", equivalent = "`dataDirectory`, `persistent`")]
@@ -148,7 +156,7 @@ impl EmbeddedBrokerConfig {
 
 /// Returns whether a broker name is safe to use in a URL and as a directory name. Names that consist only of
 /// dots are invalid, because `..` would escape the data directory.
-fn is_valid_name(name: &str) -> bool {
+pub(super) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
     name.chars().all(is_allowed) && name.chars().any(|character| character != '.')
 }

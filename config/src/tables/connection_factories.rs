@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use corriere_core::broker_url::split_options;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::reader::TableReader;
@@ -25,8 +26,8 @@ const ALL_PREFETCH: &str = "jms.prefetchPolicy.all";
 #[non_exhaustive]
 pub struct ConnectionFactoryConfig {
     /// The broker URL, with optional query parameters: `vm://NAME` for an in-process broker, `tcp://HOST:PORT`
-    /// for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, or `failover:(URL,URL)` for one of several
-    /// brokers.
+    /// for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, `failover:(URL,URL)` for one of several
+    /// brokers, `discovery:(multicast://default)` for an announced broker, or `peer://GROUP/NAME`.
     #[key(expects = "a broker URL such as \"vm://local\"", equivalent = "`spring.activemq.broker-url`")]
     pub url: Setting<String>,
     /// The user name for authentication.
@@ -106,7 +107,8 @@ impl ConnectionFactoryConfig {
         }
         let mut url = self.url.value.clone();
         for KeyOption { option, value, .. } in key_options {
-            url.push(if url.contains('?') { '&' } else { '?' });
+            let has_query = split_options(&url).0.len() < url.len();
+            url.push(if has_query { '&' } else { '?' });
             url.push_str(&format!("{option}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
         }
         Cow::Owned(url)
@@ -146,7 +148,7 @@ impl ConnectionFactoryConfig {
 
     /// Reports an error for each setting that is given both as a configuration key and as a URL option.
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
-        let (_, query) = self.url.value.split_once('?').unwrap_or_default();
+        let (_, query) = split_options(&self.url.value);
         let in_url: Vec<_> = query.split('&').filter_map(|option| option.split('=').next()).collect();
         for KeyOption { key, option, .. } in self.key_options() {
             let all = option.ends_with("Prefetch").then_some(ALL_PREFETCH);

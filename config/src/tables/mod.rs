@@ -13,6 +13,7 @@ mod listeners;
 mod login;
 mod management;
 mod network;
+mod peer;
 mod policies;
 mod queue_or_topic;
 mod quotas;
@@ -79,7 +80,7 @@ pub struct Configuration {
 
 impl Configuration {
     pub(crate) fn read(root: &TableReader<'_>) -> Self {
-        Self {
+        let mut configuration = Self {
             broker: single(root, "broker"),
             connection_factories: root.named("connection_factories"),
             data_sources: root.named("data_sources"),
@@ -91,7 +92,9 @@ impl Configuration {
             beans: root.named("beans"),
             application: single(root, "application").unwrap_or_default(),
             management: single(root, "management").unwrap_or_default(),
-        }
+        };
+        peer::expand(&mut configuration, root);
+        configuration
     }
 }
 

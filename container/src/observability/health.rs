@@ -64,6 +64,20 @@ pub(crate) struct Components {
     /// The bridges of the embedded broker, with their component names.
     #[cfg(feature = "bridge")]
     pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
+    /// The bridges to discovered brokers. The `metrics` recorder does not get them, because it never forgets a
+    /// label, and any machine can announce new names.
+    #[cfg(feature = "discovery")]
+    pub(crate) discovered_bridges: Arc<Mutex<Vec<(String, corriere_bridge::BridgeStatus)>>>,
+}
+
+#[cfg(feature = "bridge")]
+impl Components {
+    fn all_bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
+        let bridges = self.bridges.iter().cloned();
+        #[cfg(feature = "discovery")]
+        let bridges = bridges.chain(self.discovered_bridges.lock().clone());
+        bridges.collect()
+    }
 }
 
 impl Health {
@@ -88,7 +102,7 @@ impl Health {
     #[cfg(all(feature = "admin", feature = "bridge"))]
     pub(crate) fn bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
         let Phase::Running(components) = self.phase() else { return Vec::new() };
-        components.bridges.clone()
+        components.all_bridges()
     }
 
     /// Returns the application's sagas, or nothing unless the application is running.
@@ -156,9 +170,9 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
     }
     // A broker still serves its own clients while another broker is unreachable.
     #[cfg(feature = "bridge")]
-    for (name, bridge) in &components.bridges {
+    for (name, bridge) in components.all_bridges() {
         let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
-        checks.insert(name.clone(), bridge.problem().map_or(ComponentHealth::UP, degraded));
+        checks.insert(name, bridge.problem().map_or(ComponentHealth::UP, degraded));
     }
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);

@@ -135,7 +135,9 @@ impl DeliverySink for Sink {
                 );
                 self.slow_consumers.notify(SlowConsumer { destination, unacknowledged });
             }
-            Event::DestinationChanged { .. } | Event::BranchCompleted { .. } => {}
+            Event::DestinationChanged { .. }
+            | Event::BranchCompleted { .. }
+            | Event::BrokersListed { .. } => {}
         }
     }
 }

@@ -8,7 +8,7 @@ use super::url::FactoryUrl;
 use super::{Connection, validate_name};
 use crate::destination::Destination;
 use crate::error::Error;
-use crate::failover::FailoverProvider;
+use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::provider::{ConnectOptions, Password, PasswordSource, Provider, ProviderError, provider_for};
 use crate::redelivery::RedeliveryOverrides;
@@ -174,23 +174,28 @@ impl ConnectionFactory {
         self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
     }
 
-    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls). The returned factories inherit
-    /// this factory's options, but do not retry or fail over.
+    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls), and for each broker that they have
+    /// listed. The returned factories inherit this factory's options, but do not retry or fail over.
     #[must_use]
     pub fn broker_factories(&self) -> Vec<Self> {
         let Some(failover) = &self.url.failover else { return vec![self.clone()] };
-        let factories = failover.brokers.iter().map(|broker| {
-            let (scheme, target) = broker.split_once("://").unwrap_or_default();
-            let url = FactoryUrl {
-                address: broker.clone(),
-                scheme: scheme.to_owned(),
-                target: target.to_owned(),
-                failover: None,
-                options: self.url.options.clone(),
-            };
-            Self { url: Arc::new(url), ..self.clone() }
-        });
-        factories.collect()
+        let brokers = failover.usable_brokers(&self.connect_options());
+        brokers.iter().map(|broker| self.for_broker(broker)).collect()
+    }
+
+    /// Returns a factory with the same options for the single broker at `address`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_broker(&self, address: &str) -> Self {
+        let (scheme, target) = split_scheme(address);
+        let url = FactoryUrl {
+            address: address.to_owned(),
+            scheme: scheme.to_owned(),
+            target: target.to_owned(),
+            failover: None,
+            options: self.url.options.clone(),
+        };
+        Self { url: Arc::new(url), ..self.clone() }
     }
 
     /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
@@ -284,6 +289,7 @@ impl ConnectionFactory {
             tls: self.url.options.tls.clone(),
             close_timeout: self.url.options.close_timeout,
             peer: None,
+            wants_broker_list: false,
         }
     }
 

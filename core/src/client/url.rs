@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker_url::{is_discovery, replacement_for, split_options};
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
-use crate::provider::{Password, PasswordSource, TlsFiles};
+use crate::provider::{Password, PasswordSource, ProviderScheme, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
@@ -258,13 +259,30 @@ fn prefetch(value: &str) -> Result<u32, &'static str> {
     }
 }
 
+/// Rejects the schemes for which a list of the available providers would not help.
+fn check_scheme(address: &str) -> Result<(), UrlError> {
+    let scheme = address.split(':').next().unwrap_or_default();
+    let has_discovery = || inventory::iter::<ProviderScheme>().any(|provider| provider.scheme == "discovery");
+    let reason = if let Some(replacement) = replacement_for(scheme) {
+        replacement
+    } else if scheme.eq_ignore_ascii_case("peer") {
+        "expected `peer://GROUP/NAME` as the `url` of `[connection_factories.NAME]`, because the application \
+         runs the peer's broker"
+    } else if is_discovery(address) && !has_discovery() {
+        "discovery requires the `discovery` feature, which is not enabled in this build"
+    } else {
+        return Ok(());
+    };
+    Err(UrlError::Scheme { url: address.to_owned(), reason })
+}
+
 impl FactoryUrl {
     pub(super) fn parse(url: &str) -> Result<Self, UrlError> {
         // Check this first, because the other errors quote the URL.
         if let Some(url) = redact_user_info(url) {
             return Err(UrlError::UserInfo { url });
         }
-        let (address, query) = url.split_once('?').unwrap_or((url, ""));
+        let (address, query) = split_options(url);
         // Errors and logs quote the address and the values of the other options.
         let options = query.split('&').filter_map(|option| option.split_once('='));
         let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
@@ -276,11 +294,15 @@ impl FactoryUrl {
         if scheme.is_empty() || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {
             return Err(no_scheme());
         }
+        check_scheme(address)?;
         if target.trim_matches('/').is_empty() {
             return Err(UrlError::NoTarget { url: address.to_owned() });
         }
-        let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) {
+        let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
             let (failover, rest) = FailoverUrl::parse(address, query)?;
+            for broker in &failover.brokers {
+                check_scheme(broker)?;
+            }
             (Some(failover), Some(rest))
         } else {
             (None, None)
@@ -291,7 +313,13 @@ impl FactoryUrl {
             return Err(UrlError::TwoPasswords { url: address.to_owned() });
         }
         let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
+        let has_login =
+            options.user.is_some() || options.password.is_some() || options.password_source.is_some();
+        if is_discovery(address) && has_login && options.tls.ca.is_none() {
+            return Err(tls_error("credentials require `tls.ca`, because any machine can announce a broker"));
+        }
         let uses_tls = match &failover {
+            Some(_) if is_discovery(address) => true,
             Some(failover) => failover.brokers.iter().all(|broker| broker.contains("ssl://")),
             None => scheme.to_ascii_lowercase().ends_with("ssl"),
         };
@@ -418,6 +446,17 @@ mod tests {
         }
         let url = FactoryUrl::parse("vm://local?jms.clientID=50%25%C3%A9").unwrap();
         assert_eq!(url.options.client_id.as_deref(), Some("50%é"));
+    }
+
+    #[test]
+    fn error_for_a_replaced_transport_names_the_replacement() {
+        for url in ["jgroups://group", "JXTA://group", "multicast://default", "failover:(jgroups://group)"] {
+            let error = FactoryUrl::parse(url).unwrap_err().to_string();
+            assert!(
+                error.contains("`discovery:(multicast://default)`, or use `peer://GROUP/NAME`"),
+                "{error}"
+            );
+        }
     }
 
     #[test]

@@ -21,12 +21,18 @@ pub(super) struct Connector {
 
 impl Connector {
     /// Validates the address of every broker, so that an invalid backup is noticed before it is needed.
-    pub(super) fn new(url: FailoverUrl, options: ConnectOptions) -> Result<Self, ProviderError> {
+    pub(super) fn new(url: FailoverUrl, mut options: ConnectOptions) -> Result<Self, ProviderError> {
         // An embedded broker has no provider until it has started.
         for broker in url.brokers.iter().filter(|broker| !broker.starts_with("vm:")) {
             link::provider(broker)?;
         }
+        options.wants_broker_list = url.accepts_updates != Some(false);
         Ok(Self { url, options })
+    }
+
+    /// Takes note of the brokers that the broker `sender` has listed.
+    pub(super) fn learn(&self, sender: &str, urls: &str) {
+        self.url.learn(sender, urls, &self.options);
     }
 
     /// Opens the initial connection, retrying as the URL's options allow.
@@ -76,8 +82,10 @@ impl Connector {
         loop {
             let mut errors = Vec::new();
             for broker in self.candidates(failed) {
-                match Link::open(broker, self.options.clone()).await {
+                match Link::open(&broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
+                    // Only a configured broker can end the retries.
+                    Err(error) if !self.url.brokers.contains(&broker) => errors.push(error.to_string()),
                     Err(error @ ProviderError::Security { .. }) if !may_be_renewed => return Err(error),
                     // During a reconnect, the holder of the client id is usually the failed link.
                     Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
@@ -99,13 +107,15 @@ impl Connector {
     }
 
     /// Returns the brokers in the order in which to try them. The failed broker comes last, because an
-    /// attempt to reach a host that is down blocks until it times out.
-    fn candidates(&self, failed: Option<&str>) -> Vec<&String> {
+    /// attempt to reach a host that is down blocks until it times out. Configured brokers precede learned ones.
+    fn candidates(&self, failed: Option<&str>) -> Vec<String> {
         let random = RandomState::new();
-        let mut brokers: Vec<_> = self.url.brokers.iter().collect();
+        let mut brokers = self.url.usable_brokers(&self.options);
         brokers.sort_by_key(|broker| {
             let is_backup = !self.url.priority_brokers.contains(broker);
-            (failed == Some(broker.as_str()), is_backup, self.url.randomize.then(|| random.hash_one(broker)))
+            let is_learned = !self.url.brokers.contains(broker);
+            let position = self.url.randomize.then(|| random.hash_one(broker));
+            (failed == Some(broker.as_str()), is_learned, is_backup, position)
         });
         brokers
     }

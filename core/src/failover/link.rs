@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
+use super::url::split_scheme;
 use crate::provider::{
     Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError,
     Receipt, provider_for,
@@ -39,7 +40,7 @@ pub(super) enum Input {
 }
 
 pub(super) fn provider(broker: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    let (scheme, target) = broker.split_once("://").unwrap_or_default();
+    let (scheme, target) = split_scheme(broker);
     provider_for(scheme, target)
 }
 

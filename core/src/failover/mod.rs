@@ -3,6 +3,8 @@
 //! A failover connection is connected to one broker at a time. That underlying connection is called a *link*.
 //! When the link fails, a background task opens a new link with the same connection id and replays the
 //! commands that are still relevant. [`state`] describes how each kind of command is treated.
+//!
+//! A `discovery:` URL is a failover URL whose only broker is the discovery provider.
 
 mod command_log;
 mod connector;
@@ -21,7 +23,7 @@ use tokio::task::AbortHandle;
 use self::connector::Connector;
 use self::state::State;
 use self::supervisor::Supervisor;
-pub(crate) use self::url::{FailoverUrl, SCHEME};
+pub(crate) use self::url::{FailoverUrl, SCHEME, split_scheme};
 use crate::destination::Destination;
 use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,

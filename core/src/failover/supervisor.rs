@@ -64,6 +64,9 @@ impl Supervisor {
                     self.state.lock().on_deliveries(&mut batch);
                     self.sink.deliver(batch);
                 }
+                Some(Input::Event(Event::BrokersListed { urls })) => {
+                    self.connector.learn(&inbox.broker, &urls)
+                }
                 Some(Input::Event(event)) => {
                     self.state.lock().on_event(&event);
                     self.sink.notify(event);

@@ -1,11 +1,18 @@
 //! Parses the broker list and options of a `failover:` URL. Option names and defaults follow ActiveMQ.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
+use crate::broker_url::{is_discovery, openwire_url};
 use crate::error::UrlError;
+use crate::provider::ConnectOptions;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 
 pub(crate) const SCHEME: &str = "failover";
+/// The maximum number of entries that are read from a broker's list.
+const MAX_LEARNED_BROKERS: usize = 64;
 
 /// A parsed `failover:` URL.
 #[derive(Clone, Debug)]
@@ -30,6 +37,11 @@ pub(crate) struct FailoverUrl {
     pub(super) priority_brokers: Vec<String>,
     /// How long an operation waits for a broker, or `None` for no limit.
     pub(super) timeout: Option<Duration>,
+    /// The option `updateURIsSupported`. If it is unset, credentials go to a learned broker only after TLS has
+    /// verified it.
+    pub(super) accepts_updates: Option<bool>,
+    /// The further brokers of the latest list that a broker has sent. All connections of a factory share them.
+    learned: Arc<Mutex<Vec<String>>>,
 }
 
 const OPTIONS: &[UrlOption<FailoverUrl>] = &[
@@ -80,6 +92,10 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
         },
     },
     UrlOption {
+        name: "updateURIsSupported",
+        set: |url, value| flag(value).map(|flag| url.accepts_updates = Some(flag)),
+    },
+    UrlOption {
         name: "timeout",
         set: |url, value| {
             // As in ActiveMQ, zero also waits indefinitely.
@@ -92,6 +108,12 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
 
 fn limit(value: &str) -> Result<Option<u32>, &'static str> {
     (value != "-1").then(|| value.parse().map_err(|_| "a number, -1 for no limit")).transpose()
+}
+
+/// Splits the URL of one broker into its scheme and the rest, without the slashes between them.
+pub(crate) fn split_scheme(broker: &str) -> (&str, &str) {
+    let (scheme, target) = broker.split_once(':').unwrap_or_default();
+    (scheme, target.strip_prefix("//").unwrap_or(target))
 }
 
 fn parse_brokers(list: &str) -> Option<Vec<String>> {
@@ -113,9 +135,13 @@ impl FailoverUrl {
         let invalid = |reason| UrlError::Failover { url: address.to_owned(), reason };
         let list = address.split_once(':').unwrap_or_default().1.trim_start_matches("//");
         let list = list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).unwrap_or(list);
-        let brokers = parse_brokers(list).ok_or_else(|| {
-            invalid("expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses")
-        })?;
+        let brokers = if is_discovery(address) {
+            vec![format!("discovery:({list})")]
+        } else {
+            parse_brokers(list).ok_or_else(|| {
+                invalid("expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses")
+            })?
+        };
         let mut url = Self {
             address: address.to_owned(),
             brokers,
@@ -130,16 +156,68 @@ impl FailoverUrl {
             priority_backup: false,
             priority_brokers: Vec::new(),
             timeout: None,
+            accepts_updates: None,
+            learned: Arc::default(),
         };
         let has_prefix = |option: &&str| option.split('=').next().is_some_and(|name| name.contains('.'));
         let (others, own): (Vec<_>, Vec<_>) = query.split('&').partition(has_prefix);
         read_options(address, &own.join("&"), OPTIONS, &[], &mut url)?;
+        if is_discovery(address) {
+            if url.accepts_updates == Some(true) || url.priority_backup {
+                return Err(invalid("`updateURIsSupported` and `priorityBackup` require a `failover:` URL"));
+            }
+            url.accepts_updates = Some(false);
+        }
         match (url.priority_backup, url.priority_brokers.is_empty()) {
             (true, true) => url.priority_brokers.extend(url.brokers.first().cloned()),
             (false, false) => return Err(invalid("option `priorityURIs` requires `priorityBackup=true`")),
             _ => {}
         }
         Ok((url, others.join("&")))
+    }
+
+    /// Replaces the learned brokers with those in `list`, which the broker `sender` has sent to a connection with
+    /// `options`.
+    pub(super) fn learn(&self, sender: &str, list: &str, options: &ConnectOptions) {
+        // ActiveMQ sends an empty list unless `updateClusterClients` is set.
+        if self.accepts_updates == Some(false) || list.is_empty() {
+            return;
+        }
+        let mut brokers = Vec::new();
+        for url in list.split(',').take(MAX_LEARNED_BROKERS).filter_map(openwire_url) {
+            let is_downgrade = sender.contains("ssl://") && !url.starts_with("ssl://");
+            let is_configured = self.brokers.iter().any(|it| openwire_url(it).as_ref() == Some(&url));
+            if !is_downgrade && !is_configured {
+                brokers.push(url);
+            }
+        }
+        // ActiveMQ rotates its list.
+        brokers.sort_unstable();
+        brokers.dedup();
+        if std::mem::replace(&mut *self.learned.lock(), brokers.clone()) == brokers {
+            return;
+        }
+        if brokers.iter().all(|broker| self.trusts(broker, options)) {
+            tracing::info!(url = self.address, ?brokers, "failover transport learned of other brokers");
+        } else {
+            tracing::warn!(
+                url = self.address,
+                ?brokers,
+                "not sending credentials to the unverified brokers in this list; use `ssl://` with `tls.ca`, or \
+                 set `updateURIsSupported=true`"
+            );
+        }
+    }
+
+    fn trusts(&self, learned: &str, options: &ConnectOptions) -> bool {
+        self.accepts_updates == Some(true) || options.trusts_unlisted(learned)
+    }
+
+    /// Returns the configured brokers, and the learned brokers to which a connection may present `options`.
+    pub(crate) fn usable_brokers(&self, options: &ConnectOptions) -> Vec<String> {
+        let mut brokers = self.brokers.clone();
+        brokers.extend(self.learned.lock().iter().filter(|broker| self.trusts(broker, options)).cloned());
+        brokers
     }
 
     /// Returns the delay before the next connection attempt, given the number of consecutive failures so far.
@@ -187,6 +265,26 @@ mod tests {
         ] {
             let error = ConnectionFactory::from_url(&format!("failover:{rest}")).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn learned_broker_gets_credentials_only_if_it_is_verified_or_explicitly_trusted() {
+        for (sender, query, expected) in [
+            ("tcp://a:1", "", "tcp://a:1 ssl://c:1 tcp://b:1"),
+            ("tcp://a:1", "updateURIsSupported=false", "tcp://a:1"),
+            ("tcp://a:1", "jms.password=x", "tcp://a:1"),
+            ("tcp://a:1", "jms.password=x&updateURIsSupported=true", "tcp://a:1 ssl://c:1 tcp://b:1"),
+            ("ssl://a:1", "jms.password=x", "ssl://a:1"),
+            ("ssl://a:1", "jms.password=x&tls.ca=ca.pem", "ssl://a:1 ssl://c:1"),
+            ("ssl://a:1", "jms.password=x&updateURIsSupported=true", "ssl://a:1 ssl://c:1"),
+        ] {
+            let address = format!("failover:({sender})");
+            let options =
+                ConnectionFactory::from_url(&format!("{address}?{query}")).unwrap().connect_options();
+            let (url, _) = FailoverUrl::parse(&address, query).unwrap();
+            url.learn(sender, &format!("tcp://b:1,{sender},vm://local,ssl://c:1?tls.ca=other.pem"), &options);
+            assert_eq!(url.usable_brokers(&options).join(" "), expected, "{sender} {query}");
         }
     }
 

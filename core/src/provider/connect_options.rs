@@ -32,6 +32,9 @@ pub struct ConnectOptions {
     /// The remote client, if an acceptor is opening this connection for a network client. `None` for an
     /// in-process client.
     pub peer: Option<RemotePeer>,
+    /// Whether to ask a remote broker for [`Event::BrokersListed`](super::Event::BrokersListed).
+    #[doc(hidden)]
+    pub wants_broker_list: bool,
 }
 
 impl ConnectOptions {
@@ -47,7 +50,27 @@ impl ConnectOptions {
             tls: TlsFiles::default(),
             close_timeout: None,
             peer: None,
+            wants_broker_list: false,
         }
+    }
+
+    /// Returns whether a connection presents a user name, a password or a certificate.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_credentials(&self) -> bool {
+        self.user.is_some()
+            || self.password.is_some()
+            || self.password_source.is_some()
+            || self.tls.certificate.is_some()
+    }
+
+    /// Returns whether these options may be used with `url`, which came from the network instead of the
+    /// configuration. The system's trust store verifies nothing here, because whoever chooses the host name can
+    /// get a public certificate for it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn trusts_unlisted(&self, url: &str) -> bool {
+        if self.tls.ca.is_some() { url.starts_with("ssl://") } else { !self.has_credentials() }
     }
 
     /// Returns the password for one connection attempt. This method is cancel safe.

@@ -94,6 +94,11 @@ pub enum Event {
         /// `true` after a commit, `false` after a rollback.
         is_committed: bool,
     },
+    /// A remote broker listed the brokers of its network. A `failover:` connection consumes this event.
+    BrokersListed {
+        /// The URLs as the broker sent them, separated by commas.
+        urls: Arc<str>,
+    },
     /// A temporary destination was created or deleted.
     DestinationChanged {
         /// The temporary destination.

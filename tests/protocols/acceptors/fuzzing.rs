@@ -38,6 +38,7 @@ fn span(random: &mut Random, length: usize, max_span: usize) -> std::ops::Range<
 #[test]
 fn decoders_do_not_panic_on_mutated_input() {
     run("openwire", corriere_openwire::fuzz);
+    run("discovery", corriere_discovery::fuzz);
     run("stomp", corriere_stomp::fuzz);
     run("websocket", corriere_net::fuzz_websocket);
     run("http", corriere_http::fuzz);

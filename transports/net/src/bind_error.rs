@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
+use corriere_core::broker_url::replacement_for;
 use corriere_core::url_option::UrlOptionError;
 use thiserror::Error;
 
@@ -82,6 +83,9 @@ pub enum BindError {
 }
 
 fn expected_scheme(url: &str, scheme: &str, nearest: Option<&str>) -> String {
+    if let Some(replacement) = replacement_for(scheme) {
+        return replacement.to_owned();
+    }
     match nearest {
         Some(nearest) => format!("did you mean `{nearest}{}`?", url.strip_prefix(scheme).unwrap_or_default()),
         None => "expected a URL such as `tcp://127.0.0.1:61616`".to_owned(),

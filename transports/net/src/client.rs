@@ -105,6 +105,12 @@ impl Client {
         self.peer.address
     }
 
+    /// Returns whether the client's connection uses TLS.
+    #[must_use]
+    pub fn is_tls(&self) -> bool {
+        self.peer.is_tls
+    }
+
     /// Returns a flag that becomes `true` when the listener stops. See [`shutdown_requested`].
     #[must_use]
     pub fn stopping(&self) -> watch::Receiver<bool> {

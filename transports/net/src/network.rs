@@ -2,14 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_core::quota::{Ledger, Quotas};
 #[cfg(feature = "security")]
 use corriere_core::{Destination, provider::SHARED_CLIENT_ID};
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::bind_error::BindError;
 use crate::descriptors;
@@ -90,6 +90,7 @@ struct State {
     budgets: Budgets,
     registry: Arc<Registry>,
     ledger: Ledger,
+    cluster_urls: OnceLock<watch::Sender<Vec<String>>>,
 }
 
 impl Default for Network {
@@ -115,6 +116,7 @@ impl Network {
             rejections: semaphore(MAX_CONCURRENT_REJECTIONS),
             budgets: Budgets::new(options.max_orphaned_send_bytes),
             registry: Arc::default(),
+            cluster_urls: OnceLock::new(),
             ledger: Ledger::new(options.quotas.clone()),
             options,
         }))
@@ -124,6 +126,22 @@ impl Network {
     #[must_use]
     pub fn max_connections(&self) -> usize {
         self.0.max_connections
+    }
+
+    /// Sets the brokers that failover clients are told about. Clients that connected before the first call are
+    /// never told.
+    pub fn set_cluster_urls(&self, urls: Vec<String>) {
+        let sender = self.0.cluster_urls.get_or_init(|| watch::Sender::new(Vec::new()));
+        let has_changed = *sender.borrow() != urls;
+        if has_changed {
+            sender.send_replace(urls);
+        }
+    }
+
+    /// Returns the brokers that failover clients are told about, or `None` if they have never been set.
+    #[must_use]
+    pub fn cluster_urls(&self) -> Option<watch::Receiver<Vec<String>>> {
+        self.0.cluster_urls.get().map(watch::Sender::subscribe)
     }
 
     /// Returns the users' quota accounts.

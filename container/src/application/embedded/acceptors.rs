@@ -54,6 +54,10 @@ impl Acceptors {
             corriere_net::raise_descriptor_limit();
         }
         let network = network::build(table)?;
+        if table.update_cluster_clients {
+            // The first clients connect before the list is known.
+            network.set_cluster_urls(Vec::new());
+        }
         let limit = network.max_connections();
         if config.max_connections.is_some_and(|configured| configured > limit) {
             tracing::warn!(

@@ -2,6 +2,7 @@
 
 use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
 use corriere_core::ConnectionFactory;
+use corriere_core::broker_url::is_discovery;
 use futures_util::future::join_all;
 
 use crate::application::plan::factories::check_address;
@@ -14,16 +15,14 @@ pub(in crate::application) struct Bridges(Vec<(String, Bridge)>);
 
 impl Bridges {
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
-        table
-            .bridges
-            .values()
+        configured(table)
             .filter_map(|bridge| peers(table, bridge).err())
             .for_each(|error| problems.push(error));
     }
 
     /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
     pub(super) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
-        for config in table.bridges.values().filter(|config| config.direction != BridgeDirection::Inbound) {
+        for config in configured(table).filter(|config| config.direction != BridgeDirection::Inbound) {
             let (local, remote) = peers(table, config)?;
             // A broker with a full store must still start, so that its consumers can empty it.
             if let Err(error) = Bridge::prepare(local, remote, options(config)).await {
@@ -35,17 +34,9 @@ impl Bridges {
 
     pub(super) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
         let mut bridges = Vec::new();
-        for config in table.bridges.values() {
+        for config in configured(table) {
             let (local, remote) = peers(table, config)?;
-            for (is_enabled, direction, source, target) in [
-                (config.direction != BridgeDirection::Inbound, "outbound", &local, &remote),
-                (config.direction != BridgeDirection::Outbound, "inbound", &remote, &local),
-            ] {
-                if is_enabled {
-                    let bridge = Bridge::start(source.clone(), target.clone(), options(config));
-                    bridges.push((format!("bridges.{}.{direction}", config.name), bridge));
-                }
-            }
+            bridges.extend(start_directions(&config.name, config, &local, &remote));
         }
         Ok(Self(bridges))
     }
@@ -54,9 +45,43 @@ impl Bridges {
         self.0.iter().map(|(name, bridge)| (name.clone(), bridge.status())).collect()
     }
 
+    /// Returns the status of each direction of the bridge `name`.
+    #[cfg(feature = "discovery")]
+    pub(super) fn statuses_of(&self, name: &str) -> Vec<BridgeStatus> {
+        let components = ["outbound", "inbound"].map(|direction| format!("bridges.{name}.{direction}"));
+        let bridges = self.0.iter().filter(|(component, _)| components.contains(component));
+        bridges.map(|(_, bridge)| bridge.status()).collect()
+    }
+
     pub(super) async fn stop(self) {
         join_all(self.0.into_iter().map(|(_, bridge)| bridge.stop())).await;
     }
+}
+
+/// Returns the bridges that name their broker. Without the `discovery` feature, a `discovery:` URL is included so
+/// that it is reported as an error.
+fn configured(table: &EmbeddedBrokerConfig) -> impl Iterator<Item = &BridgeConfig> {
+    table.bridges.values().filter(|config| !cfg!(feature = "discovery") || !is_discovery(&config.url.value))
+}
+
+/// Starts a bridge for each direction of `config`, and pairs it with its component name.
+pub(super) fn start_directions(
+    name: &str,
+    config: &BridgeConfig,
+    local: &Peer,
+    remote: &Peer,
+) -> Vec<(String, Bridge)> {
+    let mut bridges = Vec::new();
+    for (is_enabled, direction, source, target) in [
+        (config.direction != BridgeDirection::Inbound, "outbound", local, remote),
+        (config.direction != BridgeDirection::Outbound, "inbound", remote, local),
+    ] {
+        if is_enabled {
+            let bridge = Bridge::start(source.clone(), target.clone(), options(config));
+            bridges.push((format!("bridges.{name}.{direction}"), bridge));
+        }
+    }
+    bridges
 }
 
 /// Returns the two ends of a bridge: the embedded broker first, then the remote broker.

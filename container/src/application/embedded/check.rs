@@ -17,7 +17,11 @@ pub(super) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors
     let (network, login) = (&table.network, &table.network.login);
     let security = network.users_location().or(network.restriction_location());
     let security = security.or(network.certificate_login_location()).or(login.mapping_location());
+    let updates =
+        if table.update_cluster_clients { table.explicit.get("update_cluster_clients") } else { None };
+    let discovery = table.discovery.as_ref().map(|discovery| &discovery.location).or(updates);
     for (feature, is_enabled, location) in [
+        ("discovery", cfg!(feature = "discovery"), discovery),
         ("security", cfg!(feature = "security"), security),
         ("tls", cfg!(feature = "tls"), network.tls.as_ref().map(|tls| &tls.location)),
         ("oidc", cfg!(feature = "oidc"), login.oidc.as_ref().map(|oidc| &oidc.location)),

@@ -10,6 +10,8 @@ mod check;
 mod cluster;
 #[cfg(feature = "sql")]
 mod database;
+#[cfg(feature = "discovery")]
+mod discovery;
 #[cfg(feature = "openwire")]
 mod network;
 #[cfg(feature = "openwire")]
@@ -55,6 +57,8 @@ pub(super) struct EmbeddedBroker {
     pub(super) admin: Option<admin::Admin>,
     #[cfg(feature = "bridge")]
     pub(super) bridges: bridges::Bridges,
+    #[cfg(feature = "discovery")]
+    pub(super) discovery: discovery::Discovery,
     pub(super) broker: Broker,
 }
 
@@ -67,6 +71,8 @@ impl EmbeddedBroker {
             admin: None,
             #[cfg(feature = "bridge")]
             bridges: bridges::Bridges::default(),
+            #[cfg(feature = "discovery")]
+            discovery: discovery::Discovery::default(),
             broker,
         }
     }
@@ -121,6 +127,8 @@ impl EmbeddedBroker {
                 expected: "a build with the Cargo feature `bridge`".to_owned(),
             });
         }
+        #[cfg(feature = "discovery")]
+        discovery::Discovery::check(table, problems);
         Acceptors::check(table, problems);
     }
 
@@ -176,6 +184,10 @@ impl EmbeddedBroker {
         {
             embedded.bridges = bridges::Bridges::start(table)?;
         }
+        #[cfg(feature = "discovery")]
+        if let Some(acceptors) = &embedded.acceptors {
+            embedded.discovery = discovery::Discovery::start(table, acceptors, &embedded.bridges)?;
+        }
         Ok(embedded)
     }
 
@@ -189,6 +201,8 @@ impl EmbeddedBroker {
         if let Some(admin) = self.admin.take() {
             admin.server.stop().await;
         }
+        #[cfg(feature = "discovery")]
+        std::mem::take(&mut self.discovery).stop().await;
         #[cfg(feature = "bridge")]
         std::mem::take(&mut self.bridges).stop().await;
         if let Some(acceptors) = self.acceptors.take() {

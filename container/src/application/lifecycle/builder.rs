@@ -432,6 +432,12 @@ impl ApplicationBuilder {
             broker: app.broker().ok().cloned(),
             #[cfg(feature = "bridge")]
             bridges: app.broker.as_ref().map(|broker| broker.bridges.statuses()).unwrap_or_default(),
+            #[cfg(feature = "discovery")]
+            discovered_bridges: app
+                .broker
+                .as_ref()
+                .map(|broker| Arc::clone(&broker.discovery.statuses))
+                .unwrap_or_default(),
         });
         #[cfg(feature = "admin")]
         if let Some(admin) = app.broker.as_ref().and_then(|broker| broker.admin.as_ref()) {

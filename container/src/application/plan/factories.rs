@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use corriere_core::broker_url::split_options;
 use corriere_core::error::UrlError;
 use corriere_core::provider::{ProviderScheme, provider_for};
 use corriere_core::url_option::UrlOptionError;
@@ -37,7 +38,7 @@ impl NamedFactory {
     pub(crate) fn update_defaults(&self, listing: &mut EffectiveConfig, configuration: &Configuration) {
         let table = configuration.connection_factories.get(&self.name);
         let Some(table) = table.filter(|_| self.location.is_some()) else { return };
-        let (address, options) = table.url.value.split_once('?').unwrap_or((&table.url.value, ""));
+        let (address, options) = split_options(&table.url.value);
         let preset = preset_of(address, configuration);
         let prefetch = |scheme: &str| {
             let any = format!("{scheme}://any").parse().ok();
@@ -91,9 +92,10 @@ pub(crate) fn factories(
         let result = match inputs.url {
             Some(override_url) => {
                 let separator = if override_url.contains('?') { '&' } else { '?' };
-                let options = url
-                    .split_once('?')
-                    .map_or_else(String::new, |(_, options)| format!("{separator}{options}"));
+                let options = match split_options(url).1 {
+                    "" => String::new(),
+                    options => format!("{separator}{options}"),
+                };
                 ConnectionFactory::from_url(&format!("{override_url}{options}"))
             }
             None => ConnectionFactory::from_url(&with_preset(url, configuration)),
@@ -160,7 +162,7 @@ fn report_url_errors(table: &ConnectionFactoryConfig, url: &str, source: Error, 
 
 /// Returns `url` without the option `name`, or `None` if the option is absent.
 fn without_option(url: &str, name: &str) -> Option<String> {
-    let (address, options) = url.split_once('?')?;
+    let (address, options) = split_options(url);
     let all: Vec<_> = options.split('&').collect();
     let others: Vec<_> =
         all.iter().filter(|option| option.split('=').next() != Some(name)).copied().collect();

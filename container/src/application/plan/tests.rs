@@ -47,6 +47,7 @@ fn effective_settings(text: &str) -> String {
         corriere_core::quota::Resource::ALL.map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
     let (oidc, ldap) = (network.login.oidc.map(|it| it.value), network.login.ldap.map(|it| it.value));
     effective_settings.push(format!("{limits:?} {oidc:?} {ldap:?} {:?}", network.tls.map(|it| it.value)));
+    effective_settings.push(broker.update_cluster_clients.to_string());
     effective_settings.push(broker.admin.is_some().to_string());
     effective_settings.push(format!("{} {:?}", broker.standby, broker.lock_acquire_interval));
     effective_settings.push(format!("{:?}", broker.replication.as_ref().map(|it| &it.value)));

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::close_reason::CloseReason;
+use super::cluster::ClusterUpdates;
 use super::confirmations::{PendingAction, Responder};
 use super::deliveries::{ConnectionEvent, Deliveries};
 use super::exceptions::Rejection;
@@ -85,6 +86,7 @@ pub(super) struct Connection {
     pub(super) transactions: Transactions,
     /// Whether the client opened this connection to replace a failed one (a failover reconnect).
     pub(super) is_failover_reconnect: bool,
+    pub(super) cluster_updates: ClusterUpdates,
     pub(super) pull_timers: PullTimers,
     /// The frame size limit in bytes, which also limits the decoded size of a message.
     pub(super) maximum_frame_size: usize,
@@ -112,6 +114,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     let (peer, mut stopping) = (client.address(), client.stopping());
     // Best effort: this affects only latency.
     let _ = stream.set_nodelay(shared.wire_options.tcp_no_delay);
+    let cluster_updates = ClusterUpdates::new(client.is_tls());
     let (read, write) = stream.into_split();
     let mut reader = CommandReader::new(read, wire::WireFormatInfo::MAXIMUM_FRAME_SIZE);
     let mut writer = CommandWriter::new(write);
@@ -151,6 +154,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         producers: BTreeMap::new(),
         consumers: HashMap::new(),
         transactions: Transactions::default(),
+        cluster_updates,
         pull_timers: PullTimers::default(),
         maximum_frame_size: negotiated.format.maximum_frame_size,
         client,
@@ -204,6 +208,10 @@ impl Connection {
                 Some(written) = writer.join_next(), if !writer.is_empty() => Err(CloseReason::from_writer_result(written)),
                 Some(subscription) = self.pull_timers.next(), if !self.pull_timers.is_empty() => {
                     self.on_pull_timeout(subscription);
+                    Ok(())
+                }
+                control = self.cluster_updates.next() => {
+                    self.deliveries.send_notification(control);
                     Ok(())
                 }
                 event = self.driver.next(&mut reader.socket, demand, Output::Queued(backlog), has_unacked) => {

@@ -20,6 +20,7 @@
 
 mod advisories;
 mod close_reason;
+mod cluster;
 mod confirmations;
 mod connection;
 mod consumer_info;

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
+use corriere_core::provider::{ConnectOptions, DeliverySink, Event, ProviderError};
 use corriere_net::Stream;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -47,7 +47,9 @@ pub(super) async fn connect(
     let connection = ConnectionId::from(&options.connection);
     let client_id = options.client_id.clone();
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
-    send_connection_info(address, &mut link, connection.clone(), options).await?;
+    if let Some(urls) = send_connection_info(address, &mut link, connection.clone(), options).await? {
+        sink.notify(Event::BrokersListed { urls });
+    }
     let dialect = Dialect::of(&link.negotiated.properties);
     let peer = Peer { url: address.to_string(), connection, client_id, dialect };
     Ok(TcpConnection::start(peer, link, sink, close_timeout))
@@ -69,13 +71,14 @@ async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderEr
     Ok(Link { reader, writer, negotiated })
 }
 
-/// Sends `ConnectionInfo` and waits for the broker to accept it.
+/// Sends `ConnectionInfo` and waits for the broker to accept it. Returns the list of brokers, if that precedes the
+/// response.
 async fn send_connection_info(
     address: &Address,
     link: &mut Link,
     connection_id: ConnectionId,
     options: ConnectOptions,
-) -> Result<(), ProviderError> {
+) -> Result<Option<Arc<str>>, ProviderError> {
     // Brokers require a client id. Default to the connection id, as ActiveMQ's client does.
     let client_id = options.client_id.unwrap_or_else(|| Arc::clone(&connection_id.value));
     // `failover_reconnect` stays unset even after a reconnect. `State::prepare_resend` explains why.
@@ -87,6 +90,8 @@ async fn send_connection_info(
         user_name: options.user,
         password: options.password,
         client_master: true,
+        manageable: options.wants_broker_list,
+        fault_tolerant: options.wants_broker_list,
         ..ConnectionInfo::default()
     };
     let context = RequestContext::Connection(client_id);
@@ -94,6 +99,7 @@ async fn send_connection_info(
     link.writer.put(&info.into()).map_err(|error| address.unreachable(error))?;
     link.writer.flush().await.map_err(link_error)?;
     let wait_for_response = async {
+        let mut brokers = None;
         loop {
             match link.reader.next().await.map_err(link_error)? {
                 Structure::ExceptionResponse(response) => {
@@ -102,7 +108,10 @@ async fn send_connection_info(
                 Structure::ConnectionError(failed) => {
                     return Err(to_provider_error(failed.exception, &context, &address.to_string()));
                 }
-                Structure::Response(response) if response.correlation_id == FIRST_COMMAND_ID => return Ok(()),
+                Structure::Response(response) if response.correlation_id == FIRST_COMMAND_ID => {
+                    return Ok(brokers);
+                }
+                Structure::ConnectionControl(control) => brokers = control.connected_brokers,
                 // Ignore `BrokerInfo` and other unsolicited commands.
                 _ => {}
             }

@@ -52,7 +52,12 @@ impl State {
             Structure::KeepAliveInfo(alive) if alive.response_required => {
                 self.send_oneway(KeepAliveInfo::default());
             }
-            // This client does not use broker or cluster information.
+            Structure::ConnectionControl(control) => {
+                if let Some(urls) = control.connected_brokers {
+                    self.effects.events.push(Event::BrokersListed { urls });
+                }
+            }
+            // This client does not use broker information.
             other => tracing::trace!(peer = self.peer.url, command = other.name(), "ignoring command"),
         }
     }

@@ -136,6 +136,9 @@ impl Connection {
                     self.is_closed = false;
                     self.client_id = client_id;
                     self.is_failover_reconnect = info.failover_reconnect;
+                    if info.manageable && info.fault_tolerant {
+                        self.cluster_updates.start(self.shared.options.network.cluster_urls());
+                    }
                     tracing::debug!(
                         peer = %self.peer, client_id = self.client_id(), connection = %info.connection_id,
                         "client connected"

@@ -1,0 +1,83 @@
+//! Rules for broker URLs that several crates share.
+
+use std::net::Ipv6Addr;
+use std::num::NonZeroU16;
+
+const MAX_HOST_BYTES: usize = 253;
+
+/// Splits a URL into its address and its options. The agent in `discovery:(AGENT)` has options of its own, which
+/// belong to the address.
+#[must_use]
+pub fn split_options(url: &str) -> (&str, &str) {
+    let agent_end = if is_discovery(url) { url.find(')').unwrap_or(0) } else { 0 };
+    match url[agent_end..].find('?') {
+        Some(offset) => (&url[..agent_end + offset], &url[agent_end + offset + 1..]),
+        None => (url, ""),
+    }
+}
+
+/// Returns whether `url` has the scheme `discovery`.
+#[must_use]
+pub fn is_discovery(url: &str) -> bool {
+    url.split_once(':').is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("discovery"))
+}
+
+/// Reduces an untrusted URL to `tcp://HOST:PORT` or `ssl://HOST:PORT`. Returns `None` unless it is the address of
+/// an OpenWire broker. Options are dropped, so the result cannot change a client's settings.
+#[must_use]
+pub fn openwire_url(url: &str) -> Option<String> {
+    let (scheme, target) = url.trim().split('?').next()?.split_once("://")?;
+    let scheme = match scheme {
+        "tcp" | "nio" | "auto" | "auto+nio" => "tcp",
+        "ssl" | "nio+ssl" | "auto+ssl" | "auto+nio+ssl" => "ssl",
+        _ => return None,
+    };
+    let (host, port) = target.trim_end_matches('/').rsplit_once(':')?;
+    let port: NonZeroU16 = port.parse().ok()?;
+    if let Some(address) = host.strip_prefix('[') {
+        let address: Ipv6Addr = address.strip_suffix(']')?.parse().ok()?;
+        return Some(format!("{scheme}://[{address}]:{port}"));
+    }
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    let is_valid = (1..=MAX_HOST_BYTES).contains(&host.len())
+        && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    is_valid.then(|| format!("{scheme}://{host}:{port}"))
+}
+
+/// Returns what to use instead, if `scheme` is a transport of ActiveMQ that Corriere replaces with discovery.
+#[must_use]
+pub fn replacement_for(scheme: &str) -> Option<&'static str> {
+    let is_replaced = ["jgroups", "jxta", "multicast"].iter().any(|it| it.eq_ignore_ascii_case(scheme));
+    is_replaced.then_some(
+        "this transport is not supported; set `broker.discovery` and connect to \
+         `discovery:(multicast://default)`, or use `peer://GROUP/NAME`",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_of_a_discovery_agent_belong_to_the_address() {
+        let address = "discovery:(multicast://default?group=a)";
+        assert_eq!(split_options(address), (address, ""));
+        assert_eq!(split_options(&format!("{address}?timeout=1")), (address, "timeout=1"));
+        assert_eq!(split_options("tcp://h:1?jms.password=)?"), ("tcp://h:1", "jms.password=)?"));
+    }
+
+    #[test]
+    fn untrusted_url_is_reduced_to_an_openwire_address() {
+        for (url, expected) in [
+            (" nio://MQ1.:061616?jms.clientID=x", Some("tcp://mq1:61616")),
+            ("auto+ssl://[0::1]:1/", Some("ssl://[::1]:1")),
+            ("vm://local:1", None),
+            ("rabbitmq://h:1", None),
+            ("tcp://user@h:1", None),
+            ("tcp://h\n:1", None),
+            ("tcp://h:0", None),
+        ] {
+            assert_eq!(openwire_url(url).as_deref(), expected, "{url}");
+        }
+    }
+}
