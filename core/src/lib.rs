@@ -29,6 +29,9 @@ pub mod broker_url;
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;
+#[cfg(feature = "xml")]
+#[doc(hidden)]
+pub mod soap;
 #[doc(hidden)]
 pub mod text;
 #[doc(hidden)]
@@ -37,6 +40,9 @@ pub mod url_option;
 pub mod user_info;
 #[doc(hidden)]
 pub mod virtual_topics;
+#[cfg(feature = "xml")]
+#[doc(hidden)]
+pub mod xml;
 
 pub use client::{
     AcknowledgeMode, Connection, ConnectionFactory, Consumer, ConsumerOptions, Delivery, Producer,
