@@ -6,6 +6,7 @@
 //! | [`JsonConverter`] (default) | JSON text |
 //! | [`TextConverter`], [`BytesConverter`], [`MapConverter`], [`ObjectConverter`] | The JMS body of that name |
 //! | `XmlConverter`, `MessagePackConverter` | XML (feature `xml`) or MessagePack (feature `msgpack`) |
+//! | `SoapConverter` | A SOAP envelope (feature `xml`) |
 //! | [`CompositeConverter`] | Selected by content type |
 //! | [`TypeIdConverter`] | That of another converter, with a type id in a property |
 //!
@@ -24,8 +25,6 @@
 
 #[cfg(feature = "msgpack")]
 pub use corriere_templates::MessagePackConverter;
-#[cfg(feature = "xml")]
-pub use corriere_templates::XmlConverter;
 pub use corriere_templates::converter::{MessageContext, Visit};
 pub use corriere_templates::{
     BytesConverter, Carries, CompositeConverter, ConversionError, DestinationRef, DestinationResolver,
@@ -33,3 +32,5 @@ pub use corriere_templates::{
     MessageConverter, ObjectConverter, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage,
     SendBuilder, SendCompletion, TemplateError, TextConverter, Topic, TypeIdConverter, TypeIds, erased_serde,
 };
+#[cfg(feature = "xml")]
+pub use corriere_templates::{SoapConverter, XmlConverter};

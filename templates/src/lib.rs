@@ -12,12 +12,12 @@ mod template;
 
 #[cfg(feature = "msgpack")]
 pub use converter::MessagePackConverter;
-#[cfg(feature = "xml")]
-pub use converter::XmlConverter;
 pub use converter::{
     BytesConverter, CompositeConverter, ConversionError, ConverterType, JsonConverter, MapConverter,
     MessageConverter, ObjectConverter, TextConverter, TypeIdConverter, TypeIds,
 };
+#[cfg(feature = "xml")]
+pub use converter::{SoapConverter, XmlConverter};
 pub use template::{
     Carries, DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate,
     JmsTemplateBuilder, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder,

@@ -23,6 +23,7 @@ mod matrix;
 mod programs;
 mod security;
 mod selectors;
+mod soap;
 mod suite;
 mod test_broker;
 mod xa;

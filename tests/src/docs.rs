@@ -120,6 +120,9 @@ mod amqp {}
 #[doc = include_str!("../../docs/guide/rest.md")]
 mod rest {}
 
+#[doc = include_str!("../../docs/guide/soap.md")]
+mod soap {}
+
 #[doc = include_str!("../../docs/guide/spring.md")]
 mod spring {}
 

@@ -19,6 +19,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("default-jdk-headless", "javac -version"),
     ("iproute2", "PATH=$PATH:/usr/sbin:/sbin command -v ip"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
+    ("libaxis-java", "test -e /usr/share/java/axis.jar"),
     ("libbtm-java", "test -e /usr/share/java/btm.jar"),
     (
         "libgeronimo-j2ee-connector-1.5-spec-java",
@@ -54,6 +55,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
     ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
     ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
+    ("python3-zeep", "/usr/bin/python3 -c 'import zeep'"),
     ("ruby", "command -v ruby"),
     ("ruby-stomp", "ruby -rstomp -e 1"),
 ];
@@ -72,7 +74,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     book::run(workspace)?;
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
-    build_connection_pool(workspace)?;
+    build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
+    build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests are short here. `cargo xtask soak` runs them for longer.
     let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
@@ -140,15 +143,15 @@ fn install_node_packages(shell: &Shell) -> Result<()> {
         .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
 }
 
-/// Builds ActiveMQ's connection pool from Debian's source package, unless an earlier run has built it.
-fn build_connection_pool(workspace: &Workspace) -> Result<()> {
-    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join("activemq-jms-pool.jar"));
+/// Builds a jar from a Debian source package, unless an earlier run has built it.
+fn build_jar(workspace: &Workspace, script: &str, name: &str, content: &str) -> Result<()> {
+    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join(name));
     if jar.exists() {
         return Ok(());
     }
-    cmd!(shell, "sh tests/interop/java/build-pool.sh {jar}").run().with_context(|| {
-        format!("cannot build ActiveMQ's connection pool; copy version 5.17 of its jar to {jar}")
-    })
+    cmd!(shell, "sh tests/interop/java/{script} {jar}")
+        .run()
+        .with_context(|| format!("cannot build {content}; copy its jar to {jar}"))
 }
 
 /// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.

@@ -38,9 +38,9 @@ pub struct MessageConverterConfig {
     /// Where the table is defined.
     #[key(computed = TableReader::table_location)]
     pub location: Location,
-    /// `"json"`, `"text"`, `"bytes"`, `"map"`, `"object"`, `"xml"`, `"msgpack"`, `"composite"`, or the type name
-    /// of a `#[corriere::bean]` that implements `MessageConverter`. All other keys are passed to that bean's
-    /// constructor.
+    /// `"json"`, `"text"`, `"bytes"`, `"map"`, `"object"`, `"xml"`, `"soap"`, `"soap12"`, `"msgpack"`, `"composite"`,
+    /// or the type name of a `#[corriere::bean]` that implements `MessageConverter`. All other keys are passed to
+    /// that bean's constructor.
     #[key(name = "type", expects = "the type name of a message converter, such as \"json\"")]
     #[key(equivalent = "`MessageConverter`")]
     pub converter_type: Setting<String>,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::client::{Input, Pipeline};
-use corriere_core::panic::catch_panic;
+use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Delivery, Destination, DiscardReason, Error, Message, SendOptions, Session};
 use corriere_templates::telemetry::SendObservation;
@@ -356,6 +356,8 @@ fn prepare_reply(
         }
         return Ok(None);
     };
+    catch_panic_sync(|| shared.settings.converter.adapt_reply(delivery.message(), &mut reply))
+        .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
     let request_id = || request.jms_message_id().map(Into::into);
     let headers = reply.headers_mut();
     headers.correlation_id =

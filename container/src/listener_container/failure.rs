@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
 use corriere_core::{AcknowledgeMode, Delivery, Error, SendOptions};
-use corriere_templates::{TemplateError, requests};
+use corriere_templates::{ConversionError, TemplateError, requests};
 
 use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};
 use crate::listener::{Disposition, Invocation, ListenerError};
@@ -25,6 +25,8 @@ pub(super) struct Failure {
     pub(super) text: String,
     /// The reason that the sender of a request may see.
     pub(super) rejection: Option<String>,
+    /// Whether a payload could not be decoded.
+    is_unreadable: bool,
     pub(super) disposition: Disposition,
     pub(super) panicked: bool,
 }
@@ -34,6 +36,9 @@ impl Failure {
     pub(super) fn from_error(error: ListenerError) -> Self {
         let disposition = error.disposition();
         let is_panic = error.source().is::<HandlerPanic>();
+        let conversion = error.source().downcast_ref::<ConversionError>();
+        let is_unreadable = conversion
+            .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
         let kind = catch_panic_sync(|| classify(error.source())).unwrap_or(CauseKind::Failure);
         let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
         let text = catch_panic_sync(|| error.chain())
@@ -43,7 +48,14 @@ impl Failure {
         let panicked = is_panic || text.is_err() || dropped.is_err();
         // If dropping the error panicked, still report the handler's error message, which is more useful than
         // the panic message.
-        Self { kind, text: text.unwrap_or_else(|panic| panic), rejection, disposition, panicked }
+        Self {
+            kind,
+            text: text.unwrap_or_else(|panic| panic),
+            rejection,
+            is_unreadable,
+            disposition,
+            panicked,
+        }
     }
 
     /// Builds a `Failure` from a listener error. If an error handler is configured, it is called first and
@@ -64,7 +76,7 @@ impl Failure {
         Self::from_error(error)
     }
 
-    /// Tells the template that sent the request `delivery` that no reply will come, unless it will be redelivered.
+    /// Tells the sender of the request `delivery` that no result will come, unless it will be redelivered.
     /// `was_last_attempt` says that the container has released the delivery, and that it was the last one allowed.
     pub(super) async fn fail_caller(
         &self,
@@ -85,8 +97,15 @@ impl Failure {
             .rejection
             .as_deref()
             .unwrap_or("the request could not be processed; see the responder's log");
-        let reply = requests::failure_reply(delivery.message(), reason);
-        let (Some(reply), Some(destination)) = (reply, &delivery.headers().reply_to) else { return };
+        let (request, headers) = (delivery.message(), delivery.headers());
+        let Some(destination) = &headers.reply_to else { return };
+        let is_invalid = self.rejection.is_some() || self.is_unreadable;
+        let from_converter = || settings.converter.failure_reply(request, reason, is_invalid);
+        let reply = requests::failure_reply(request, reason)
+            .or_else(|| catch_panic_sync(from_converter).unwrap_or(None));
+        let Some(mut reply) = reply else { return };
+        reply.headers_mut().correlation_id =
+            headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
         // Otherwise, a sender could make any listener write to a destination that the sender may not use.
         if !is_responder && !destination.is_temporary() {
             return;

@@ -77,6 +77,18 @@ impl MessageConverter for CompositeConverter {
         self.converters.iter().any(|converter| converter.matches_content_type(message))
     }
 
+    fn adapt_reply(&self, request: &Message, reply: &mut Message) {
+        for converter in &self.converters {
+            converter.adapt_reply(request, reply);
+        }
+    }
+
+    fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
+        // A sender that uses another format would mistake the reply for a result.
+        let converter = self.converters.iter().find(|converter| converter.matches_content_type(request))?;
+        converter.failure_reply(request, reason, is_invalid)
+    }
+
     fn type_ids(&self) -> Option<&TypeIds> {
         self.converters.iter().find_map(|converter| converter.type_ids())
     }

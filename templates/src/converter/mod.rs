@@ -8,6 +8,7 @@
 //! | [`MapConverter`] | a flat struct or map as a map message | a map message |
 //! | [`ObjectConverter`] | any type as an object message | an object or bytes message with a JSON content type |
 //! | `XmlConverter` (feature `xml`) | XML in a text message | XML in a text or bytes message |
+//! | `SoapConverter` (feature `xml`) | a SOAP envelope in a bytes message | SOAP in a text or bytes message |
 //! | `MessagePackConverter` (feature `msgpack`) | MessagePack in a bytes message | a bytes message |
 //!
 //! [`CompositeConverter`] selects a converter by content type, and [`TypeIdConverter`] adds type ids.
@@ -26,6 +27,8 @@ mod msgpack;
 mod object;
 mod read_value;
 mod serializer_methods;
+#[cfg(feature = "xml")]
+mod soap;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -51,6 +54,8 @@ pub use self::map::MapConverter;
 #[cfg(feature = "msgpack")]
 pub use self::msgpack::MessagePackConverter;
 pub use self::object::ObjectConverter;
+#[cfg(feature = "xml")]
+pub use self::soap::SoapConverter;
 pub use self::text::TextConverter;
 pub use self::type_id::{TypeIdConverter, TypeIds};
 #[cfg(feature = "xml")]
@@ -117,6 +122,16 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     /// Returns this converter's type id settings, or `None` if it does not use type ids. The default
     /// implementation returns `None`.
     fn type_ids(&self) -> Option<&TypeIds> {
+        None
+    }
+
+    /// Adjusts a listener's `reply` to its `request`, for a format whose replies depend on the request. The default
+    /// implementation does nothing.
+    fn adapt_reply(&self, _request: &Message, _reply: &mut Message) {}
+
+    /// Returns the reply that tells the sender of `request` that the listener has given up on it, for a format that has
+    /// such replies. `reason` is safe to reveal, and `is_invalid` is `true` if the sender is at fault. Default: `None`.
+    fn failure_reply(&self, _request: &Message, _reason: &str, _is_invalid: bool) -> Option<Message> {
         None
     }
 }
@@ -209,6 +224,10 @@ inventory::submit!(ConverterType::new::<CompositeConverter>("composite", || Arc:
 )));
 #[cfg(feature = "xml")]
 inventory::submit!(ConverterType::new::<XmlConverter>("xml", || Arc::new(XmlConverter)));
+#[cfg(feature = "xml")]
+inventory::submit!(ConverterType::new::<SoapConverter>("soap", || Arc::new(SoapConverter::SOAP_11)));
+#[cfg(feature = "xml")]
+inventory::submit!(ConverterType::new::<SoapConverter>("soap12", || Arc::new(SoapConverter::SOAP_12)));
 #[cfg(feature = "msgpack")]
 inventory::submit!(ConverterType::new::<MessagePackConverter>("msgpack", || Arc::new(MessagePackConverter)));
 

@@ -125,6 +125,14 @@ impl MessageConverter for TypeIdConverter {
         self.inner.matches_content_type(message)
     }
 
+    fn adapt_reply(&self, request: &Message, reply: &mut Message) {
+        self.inner.adapt_reply(request, reply);
+    }
+
+    fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
+        self.inner.failure_reply(request, reason, is_invalid)
+    }
+
     fn type_ids(&self) -> Option<&TypeIds> {
         Some(&self.ids)
     }

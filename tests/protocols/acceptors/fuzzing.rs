@@ -42,4 +42,5 @@ fn decoders_do_not_panic_on_mutated_input() {
     run("stomp", corriere_stomp::fuzz);
     run("websocket", corriere_net::fuzz_websocket);
     run("http", corriere_http::fuzz);
+    run("wsn", corriere_http::fuzz_wsn);
 }

@@ -9,3 +9,4 @@ mod rest;
 mod server;
 mod stomp;
 mod websocket;
+mod wsn;

@@ -1,4 +1,4 @@
-//! The REST acceptor and the admin API. Each request carries the credentials.
+//! The REST acceptor, with WS-Notification, and the admin API. Each request carries the credentials.
 
 use std::fmt::Write;
 
@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, json};
 
-use super::attacks::{Action, HUGE_BYTES, Place, TRICKLE_BYTES};
+use super::attacks::{Action, HUGE_BYTES, Outgoing, Place, TRICKLE_BYTES};
 use super::{Identity, PASSWORD, Protocol};
 
 const JSON: &str = "application/json";
@@ -51,6 +51,34 @@ fn escape(text: &str) -> String {
     escaped
 }
 
+/// Returns the WS-Notification request that is closest to `action`. Notifications and bombs go to any name.
+fn notification(identity: &Identity, action: &Action) -> Option<String> {
+    let notify = |to: &Place, payload: &str| {
+        let topic = &to.name;
+        format!(
+            "<Notify><NotificationMessage><Topic>{topic}</Topic><Message><a>{payload}</a></Message>\
+             </NotificationMessage></Notify>"
+        )
+    };
+    let operation = match action {
+        Action::Send(message) if message.to.is_topic => notify(&message.to, &message.body()),
+        Action::Subscribe { to, .. } if to.is_topic => "<CreatePullPoint/>".to_owned(),
+        Action::Bomb(to) => notify(to, &"<a/>".repeat(20_000)).replace("</a>", &"<a>".repeat(20_000)),
+        _ => return None,
+    };
+    let body = format!(
+        "<s:Envelope xmlns:s='http://schemas.xmlsoap.org/soap/envelope/' xmlns='http://docs.oasis-open.org/wsn/b-2'>\
+         <s:Body>{operation}</s:Body></s:Envelope>"
+    );
+    Some(request(identity, "POST /wsn", "text/xml", &body))
+}
+
+/// Returns a request that publishes to `topic` through WS-Notification.
+pub(super) fn notify(identity: &Identity, topic: &str) -> String {
+    let to = Place { is_topic: true, ..Place::queue(topic) };
+    notification(identity, &Action::Send(Outgoing::to(to))).unwrap()
+}
+
 impl Protocol for Rest {
     fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
         Vec::new()
@@ -59,6 +87,12 @@ impl Protocol for Rest {
     fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
         self.last_id += 1;
         let identity = &self.identity;
+        if self.last_id.is_multiple_of(2)
+            && let Some(request) = notification(identity, action)
+        {
+            output.extend_from_slice(request.as_bytes());
+            return;
+        }
         let path = |to: &Place| format!("/api/message?destination={}://{}", to.kind(), escape(&to.name));
         let text = match action {
             Action::Send(message) => {

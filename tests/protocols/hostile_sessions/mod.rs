@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use corriere::Application;
 use corriere_core::provider::AcknowledgeMode;
-use corriere_core::{Connection, ConnectionFactory, Consumer, Message, SendOptions, Session};
+use corriere_core::{Connection, ConnectionFactory, Consumer, Destination, Message, SendOptions, Session};
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::random::{Random, env_u64};
@@ -41,7 +41,7 @@ use crate::{MEASUREMENT, MEMORY, MIB};
 const MAX_MEMORY_BYTES: usize = 512 * MIB;
 const PASSWORD: &str = "hunter2";
 const CONFIG: &str = "
-listen = ['auto://127.0.0.1:0']
+listen = ['auto://127.0.0.1:0?wsn=true']
 users.guest = { password = 'hunter2' }
 users.eve = { password = 'hunter2', groups = ['eve'] }
 users.alice = { password = 'hunter2', groups = ['alice'] }
@@ -222,6 +222,11 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
     wait_until(&format!("{} has sent", kind.name), || stats().pending == 2).await;
     client.pipeline([subscribe(Place::queue(&name))]).await.unwrap();
     wait_until(&format!("{} has received", kind.name), || stats().in_flight == 1).await;
+    if kind.name == "rest" {
+        let (topic, eve) = (Destination::topic(&name).unwrap(), Identity { user: "eve", number: 0 });
+        client.writer.write_all(http::notify(&eve, &name).as_bytes()).await.unwrap();
+        wait_until("a notification is published", || broker.counts(&topic).is_some()).await;
+    }
     if kind.has_temporary_destinations {
         let temporary = Place { is_topic: true, is_temporary: true, name: "calibration".to_owned() };
         let count = || broker.consumers().iter().filter(|it| it.destination.is_temporary()).count();

@@ -50,7 +50,7 @@ impl Peer {
 }
 
 /// The authenticated sender of a request. It is extracted before the request body is read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) context: Arc<Context>,
     pub(crate) user: User,
@@ -106,6 +106,17 @@ impl Caller {
         upstream.check_write(destination).await?;
         *self.peer.producer.lock() = Some((self.user.clone(), upstream));
         Ok(())
+    }
+
+    #[cfg(feature = "wsn")]
+    pub(crate) fn is_tls(&self) -> bool {
+        self.peer.client.is_tls()
+    }
+
+    /// Returns a flag that becomes `true` when the listener stops.
+    #[cfg(feature = "wsn")]
+    pub(crate) fn stopping(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.peer.client.stopping()
     }
 
     /// Creates a meter that charges this request to its user's memory budget.

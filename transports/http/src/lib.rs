@@ -28,8 +28,13 @@ mod parameters;
 mod protocol;
 mod registry;
 mod write_timeout;
+#[cfg(feature = "wsn")]
+mod wsn;
 
 #[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::HttpOptions;
 pub use protocol::Http;
+#[cfg(feature = "wsn")]
+#[doc(hidden)]
+pub use wsn::fuzz as fuzz_wsn;

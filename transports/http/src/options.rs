@@ -11,6 +11,11 @@ pub struct HttpOptions {
     /// The limit on the combined number of waiting receives, leases and topic subscriptions.
     pub(crate) max_consumers: u16,
     pub(crate) allowed_origins: AllowedOrigins,
+    /// Whether to serve WS-Notification. Default: only if `push_origins` is set.
+    #[cfg(feature = "wsn")]
+    pub(crate) wsn: Option<bool>,
+    #[cfg(feature = "wsn")]
+    pub(crate) push_origins: crate::wsn::PushOrigins,
 }
 
 impl Default for HttpOptions {
@@ -19,6 +24,10 @@ impl Default for HttpOptions {
             max_body_bytes: 100 * 1024 * 1024,
             max_consumers: 10_000,
             allowed_origins: AllowedOrigins::default(),
+            #[cfg(feature = "wsn")]
+            wsn: None,
+            #[cfg(feature = "wsn")]
+            push_origins: crate::wsn::PushOrigins::default(),
         }
     }
 }
@@ -41,5 +50,25 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
             options.protocol.max_consumers = value.parse().map_err(|_| "a number from 0 to 65535")?;
             Ok(())
         },
+    },
+    UrlOption {
+        name: "wsn",
+        #[cfg(feature = "wsn")]
+        set: |options, value| {
+            corriere_core::url_option::flag(value).map(|flag| options.protocol.wsn = Some(flag))
+        },
+        #[cfg(not(feature = "wsn"))]
+        set: |_, _| Err("a build with the `wsn` feature"),
+    },
+    UrlOption {
+        name: "wsn.pushOrigins",
+        #[cfg(feature = "wsn")]
+        set: |options, value| {
+            options.protocol.push_origins = value.parse()?;
+            options.protocol.wsn.get_or_insert(true);
+            Ok(())
+        },
+        #[cfg(not(feature = "wsn"))]
+        set: |_, _| Err("a build with the `wsn` feature"),
     },
 ];

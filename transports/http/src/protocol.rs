@@ -36,7 +36,10 @@ impl Http {
     #[must_use]
     pub fn new(broker: BrokerContext, options: HttpOptions) -> Self {
         let cors = middleware::from_fn_with_state(Arc::new(options.allowed_origins.clone()), browser::guard);
-        Self(api::router().layer(cors).with_state(Arc::new(Context::new(broker, options))))
+        let router = api::router();
+        #[cfg(feature = "wsn")]
+        let router = if options.wsn == Some(true) { router.merge(crate::wsn::router()) } else { router };
+        Self(router.layer(cors).with_state(Arc::new(Context::new(broker, options))))
     }
 }
 

@@ -94,10 +94,9 @@ impl Registry {
         Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason))
     }
 
-    /// Stores a lease and returns its id, which is a randomly keyed hash that other clients cannot guess.
+    /// Stores a lease and returns its id.
     pub(crate) fn add_lease(&self, user: User, lease: Lease, duration: Duration) -> String {
-        let random = RandomState::new();
-        let id = format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1));
+        let id = random_id();
         self.leases.lock().insert((user, id.clone()), (lease, self.clock.now().saturating_add(duration)));
         id
     }
@@ -157,6 +156,12 @@ impl Registry {
             now.since(subscriber.last_used) < IDLE_TIMEOUT && !subscriber.consumer.is_revoked()
         });
     }
+}
+
+/// Returns a randomly keyed hash, which other clients cannot guess.
+pub(crate) fn random_id() -> String {
+    let random = RandomState::new();
+    format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1))
 }
 
 fn unknown_lease(id: &str) -> Error {

@@ -92,11 +92,14 @@ impl ConverterSettings {
 
 /// Returns an error if `named` refers to a built-in converter whose Cargo feature is disabled.
 pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
-    let features = [("xml", cfg!(feature = "xml")), ("msgpack", cfg!(feature = "msgpack"))];
-    let (feature, _) = features.into_iter().find(|(name, is_enabled)| *name == named.value && !is_enabled)?;
+    let feature = match named.value.as_str() {
+        "xml" | "soap" | "soap12" if !cfg!(feature = "xml") => "xml",
+        "msgpack" if !cfg!(feature = "msgpack") => "msgpack",
+        _ => return None,
+    };
     Some(ConfigError::Value {
         location: named.location.clone(),
-        found: format!("\"{feature}\""),
+        found: format!("\"{}\"", named.value),
         expected: format!("a converter that is compiled in; enable the `{feature}` feature of `corriere`"),
     })
 }

@@ -1,0 +1,233 @@
+//! The converter for SOAP over JMS.
+
+use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
+use corriere_core::xml::Element;
+use corriere_core::{Body, Message, Properties, Value};
+
+use super::read_value::read_null;
+use super::{ConversionError, MessageConverter, Visit, read_tracked};
+
+// The properties of the W3C recommendation "SOAP over Java Message Service 1.0".
+const BINDING_VERSION: &str = "SOAPJMS_bindingVersion";
+const CONTENT_TYPE: &str = "SOAPJMS_contentType";
+const CONTENT_ENCODING: &str = "SOAPJMS_contentEncoding";
+const REQUEST_URI: &str = "SOAPJMS_requestURI";
+const IS_FAULT: &str = "SOAPJMS_isFault";
+
+/// Converts a struct or an enum to and from the element in the body of a SOAP envelope.
+///
+/// It reads SOAP 1.1 and 1.2 from text and bytes messages, and writes bytes messages with the W3C `SOAPJMS_*`
+/// properties. A listener replies in the SOAP version and the message type of the request, and sends a fault if it
+/// gives up on the request. Reading a fault fails with the fault's code and reason.
+///
+/// ```
+/// use corriere_templates::{MessageConverter, SoapConverter};
+///
+/// #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+/// struct GetQuote {
+///     item: String,
+/// }
+///
+/// let converter: &dyn MessageConverter = &SoapConverter::SOAP_12;
+/// let request = GetQuote { item: "tea".into() };
+/// assert_eq!(converter.decode::<GetQuote>(&converter.encode(&request)?)?, request);
+/// # Ok::<(), corriere_templates::ConversionError>(())
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct SoapConverter(Version);
+
+impl SoapConverter {
+    /// The converter `"soap"`, which writes requests in SOAP 1.1.
+    pub const SOAP_11: Self = Self(Version::V11);
+    /// The converter `"soap12"`, which writes requests in SOAP 1.2.
+    pub const SOAP_12: Self = Self(Version::V12);
+
+    /// Returns the payload of a message that this converter has written.
+    fn own_payload(self, message: &Message) -> Option<&str> {
+        let empty = self.0.envelope("", "\0");
+        let (start, end) = empty.split_once('\0')?;
+        str::from_utf8(content(message)?).ok()?.strip_prefix(start)?.strip_suffix(end)
+    }
+}
+
+impl MessageConverter for SoapConverter {
+    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
+        let payload = quick_xml::se::to_string(value).map_err(ConversionError::write)?;
+        let mut message = Message::bytes(self.0.envelope("", &payload));
+        set_binding(&mut message, self.0);
+        Ok(message)
+    }
+
+    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+        if content(message).is_none() {
+            return Err(ConversionError::unexpected_body(message, "SOAP in a text or bytes body"));
+        }
+        let rejected = |fault: Fault| ConversionError::read(message, fault.reason);
+        let envelope = open(message, 1).map_err(rejected)?;
+        let Some(payload) = envelope.payload(&[]).map_err(rejected)? else {
+            return read_null(message, visit);
+        };
+        if payload.is(envelope.version.namespace(), "Fault") {
+            let envelope = open(message, 4).map_err(rejected)?;
+            let fault = envelope.payload(&[]).map_err(rejected)?.unwrap_or(payload);
+            return Err(ConversionError::read(message, describe_fault(fault, envelope.version)));
+        }
+        let payload = payload.to_document();
+        read_tracked(message, &mut quick_xml::de::Deserializer::from_str(&payload), visit)
+    }
+
+    fn matches_content_type(&self, message: &Message) -> bool {
+        text_property(message, CONTENT_TYPE).is_some()
+            || text_property(message, Properties::CONTENT_TYPE)
+                .is_some_and(|it| it.starts_with("application/soap+xml"))
+    }
+
+    fn adapt_reply(&self, request: &Message, reply: &mut Message) {
+        let Some(payload) = self.own_payload(reply) else { return };
+        let version = open(request, 0).map_or(self.0, |envelope| envelope.version);
+        let mut adapted = reply_to(request, version, version.envelope("", payload));
+        *adapted.headers_mut() = reply.headers().clone();
+        for (name, value) in reply.properties().iter() {
+            if adapted.properties().get(name).is_none() {
+                adapted.properties_mut_unchecked().set_unchecked(name, value.clone());
+            }
+        }
+        *reply = adapted;
+    }
+
+    fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
+        // A defect of the envelope has a more precise code, and describing it reveals nothing about the handler.
+        let (version, defect) = match open(request, 1) {
+            Ok(envelope) => (envelope.version, envelope.payload(&[]).err()),
+            Err(fault) => (self.0, Some(fault)),
+        };
+        let code = if is_invalid { FaultCode::Sender } else { FaultCode::Receiver };
+        let fault = defect.unwrap_or_else(|| Fault::new(code, reason));
+        let mut reply = reply_to(request, version, version.fault(&fault));
+        reply.properties_mut_unchecked().set_unchecked(IS_FAULT, Value::Boolean(true));
+        Some(reply)
+    }
+}
+
+fn content(message: &Message) -> Option<&[u8]> {
+    match message.body() {
+        Body::Text(Some(text)) => Some(text.as_bytes()),
+        Body::Bytes(body) => Some(&body.as_bytes()[..]),
+        _ => None,
+    }
+}
+
+fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
+    message.properties().get(name)?.as_str()
+}
+
+/// Parses the envelope of `message`. The binding's properties are optional, because Axis 1 predates them.
+fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
+    let unsupported = |reason: &str| Err(Fault::new(FaultCode::Sender, reason));
+    if text_property(message, BINDING_VERSION).is_some_and(|version| version != "1.0") {
+        return unsupported("`SOAPJMS_bindingVersion` is not `1.0`");
+    }
+    if text_property(message, CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+        return unsupported("`SOAPJMS_contentEncoding` is not `identity`");
+    }
+    // Axis 1 uses `contentType`, and only for attachments.
+    let content_type = text_property(message, CONTENT_TYPE).or_else(|| text_property(message, "contentType"));
+    if content_type.is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/")) {
+        return unsupported("SOAP attachments are not supported");
+    }
+    Envelope::parse(content(message).unwrap_or_default(), levels)
+}
+
+fn set_binding(message: &mut Message, version: Version) {
+    let properties = message.properties_mut_unchecked();
+    properties.set_unchecked(BINDING_VERSION, "1.0".into());
+    properties.set_unchecked(CONTENT_TYPE, version.content_type().into());
+    properties.set_unchecked(Properties::CONTENT_TYPE, version.content_type().into());
+}
+
+/// Creates a message with `envelope` that has the message type and the URI of `request`, as the binding requires.
+fn reply_to(request: &Message, version: Version, envelope: String) -> Message {
+    let mut reply = match request.body() {
+        Body::Text(_) => Message::text(envelope),
+        _ => Message::bytes(envelope),
+    };
+    set_binding(&mut reply, version);
+    if let Some(uri) = request.properties().get(REQUEST_URI) {
+        reply.properties_mut_unchecked().set_unchecked(REQUEST_URI, uri.clone());
+    }
+    reply
+}
+
+fn describe_fault(fault: &Element<'_>, version: Version) -> String {
+    let soap = version.namespace();
+    let (code, reason) = match version {
+        Version::V11 => (fault.child("", "faultcode"), fault.child("", "faultstring")),
+        Version::V12 => (
+            fault.child(soap, "Code").and_then(|code| code.child(soap, "Value")),
+            fault.child(soap, "Reason").and_then(|reason| reason.child(soap, "Text")),
+        ),
+    };
+    let [code, reason] = [code, reason].map(|element| element.map_or("", |element| element.text.trim()));
+    format!("SOAP fault `{code:.100}`: {reason:.1000}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    const CONVERTER: &dyn MessageConverter = &SoapConverter::SOAP_11;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Quote {
+        item: String,
+    }
+
+    fn request(headers: &str, body: &str) -> Message {
+        Message::text(Version::V12.envelope(headers, body))
+    }
+
+    #[test]
+    fn reply_has_the_version_message_type_and_uri_of_the_request() {
+        let mut request = request("", "<q:Quote xmlns:q='urn:q'>\n <q:item>a &amp; b</q:item></q:Quote>");
+        request.set_property(REQUEST_URI, "jms:queue:quotes").unwrap();
+        let quote: Quote = CONVERTER.decode(&request).unwrap();
+        let mut reply = CONVERTER.encode(&quote).unwrap();
+        reply.set_property("region", "eu").unwrap();
+        CONVERTER.adapt_reply(&request, &mut reply);
+        let expected = Version::V12.envelope("", "<Quote><item>a &amp; b</item></Quote>");
+        assert_eq!(reply.as_text().unwrap(), Some(expected.as_str()));
+        assert_eq!(
+            [BINDING_VERSION, CONTENT_TYPE, REQUEST_URI, "region"]
+                .map(|name| text_property(&reply, name).unwrap()),
+            ["1.0", "application/soap+xml; charset=utf-8", "jms:queue:quotes", "eu"]
+        );
+    }
+
+    #[test]
+    fn fault_names_the_defect_of_the_envelope_or_else_the_failure_of_the_handler() {
+        let quote = "<Quote><item/></Quote>";
+        let mut future = request("", quote);
+        future.set_property(BINDING_VERSION, "2.0").unwrap();
+        for (request, is_readable, expected) in [
+            (request("", quote), true, "`soap:Receiver`: a < b"),
+            (
+                request("<h soap:mustUnderstand='true' soap:role='urn:proxy'/>", quote),
+                true,
+                "`soap:Receiver`",
+            ),
+            (request("<h soap:mustUnderstand='true'/>", quote), false, "`soap:MustUnderstand`: header `h`"),
+            (request("", &quote.repeat(2)), false, "`soap:Sender`: the body has several"),
+            (Message::text(quote), false, "`soap:VersionMismatch`"),
+            (Message::text("<!DOCTYPE a><a/>"), false, "`soap:Client`: invalid XML: a DTD"),
+            (future, false, "`soap:Client`: `SOAPJMS_bindingVersion`"),
+        ] {
+            assert_eq!(CONVERTER.decode::<Quote>(&request).is_ok(), is_readable, "{expected}");
+            let fault = CONVERTER.failure_reply(&request, "a < b", false).unwrap();
+            assert_eq!(fault.properties().get(IS_FAULT), Some(&Value::Boolean(true)));
+            let error = CONVERTER.decode::<Quote>(&fault).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
