@@ -27,3 +27,4 @@ mod soap;
 mod suite;
 mod test_broker;
 mod xa;
+mod xmpp;

@@ -23,6 +23,7 @@ const REPLICATION: &str = "corriere-replication";
 const STOMP: &str = "corriere-stomp";
 const AMQP: &str = "corriere-amqp";
 const HTTP: &str = "corriere-http";
+const XMPP: &str = "corriere-xmpp";
 const RABBITMQ: &str = "corriere-rabbitmq";
 const BRIDGE: &str = "corriere-bridge";
 const DISCOVERY: &str = "corriere-discovery";
@@ -58,7 +59,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         ADMIN | REPLICATION => (&[CORE, BROKER, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
-            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE, DISCOVERY],
+            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[REPLICATION, CONTAINER]),

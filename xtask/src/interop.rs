@@ -53,6 +53,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("php-cli", "command -v php"),
     ("php-stomp", "php --ri stomp"),
     ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
+    ("python3-slixmpp", "/usr/bin/python3 -c 'import slixmpp'"),
     ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
     ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
     ("python3-zeep", "/usr/bin/python3 -c 'import zeep'"),

@@ -41,6 +41,7 @@ fn decoders_do_not_panic_on_mutated_input() {
     run("discovery", corriere_discovery::fuzz);
     run("stomp", corriere_stomp::fuzz);
     run("websocket", corriere_net::fuzz_websocket);
+    run("xmpp", corriere_xmpp::fuzz);
     run("http", corriere_http::fuzz);
     run("wsn", corriere_http::fuzz_wsn);
 }

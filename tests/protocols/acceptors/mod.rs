@@ -1,4 +1,4 @@
-//! Tests of the STOMP, WebSocket, REST and `auto://` acceptors, with clients that write raw bytes.
+//! Tests of the STOMP, WebSocket, REST, XMPP and `auto://` acceptors, with clients that write raw bytes.
 
 mod clients;
 mod fuzzing;
@@ -10,3 +10,4 @@ mod server;
 mod stomp;
 mod websocket;
 mod wsn;
+mod xmpp;

@@ -17,6 +17,7 @@ mod attacks;
 mod http;
 mod openwire;
 mod stomp;
+mod xmpp;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -41,12 +42,13 @@ use crate::{MEASUREMENT, MEMORY, MIB};
 const MAX_MEMORY_BYTES: usize = 512 * MIB;
 const PASSWORD: &str = "hunter2";
 const CONFIG: &str = "
-listen = ['auto://127.0.0.1:0?wsn=true']
+listen = ['auto://127.0.0.1:0?wsn=true', 'xmpp://127.0.0.1:0']
 users.guest = { password = 'hunter2' }
 users.eve = { password = 'hunter2', groups = ['eve'] }
 users.alice = { password = 'hunter2', groups = ['alice'] }
 permissions.eve_queues = { queue = 'eve.>', read = ['eve'], write = ['eve'], admin = ['eve'] }
 permissions.eve_topics = { topic = 'eve.>', read = ['eve'], write = ['eve'], admin = ['eve'] }
+permissions.alice_topics = { topic = 'alice.>', read = ['alice'], write = ['alice'] }
 permissions.alice = { queue = 'alice.>', read = ['alice'], write = ['alice'] }
 ";
 
@@ -72,11 +74,12 @@ struct ProtocolKind {
     new: fn(Identity) -> Box<dyn Protocol>,
 }
 
-const PROTOCOLS: [ProtocolKind; 6] = [
+const PROTOCOLS: [ProtocolKind; 7] = [
     ProtocolKind { name: "openwire", has_temporary_destinations: true, new: openwire::new },
     ProtocolKind { name: "stomp", has_temporary_destinations: true, new: stomp::new },
     ProtocolKind { name: "websocket", has_temporary_destinations: true, new: stomp::over_websocket },
     ProtocolKind { name: "amqp", has_temporary_destinations: true, new: amqp::new },
+    ProtocolKind { name: "xmpp", has_temporary_destinations: false, new: xmpp::new },
     ProtocolKind { name: "rest", has_temporary_destinations: false, new: http::rest },
     ProtocolKind { name: "admin", has_temporary_destinations: false, new: http::admin },
 ];
@@ -99,7 +102,11 @@ impl Client {
         reads: bool,
     ) -> io::Result<Self> {
         static NUMBER: AtomicUsize = AtomicUsize::new(0);
-        let url = if kind.name == "admin" { app.admin_url().unwrap() } else { app.listen_urls().remove(0) };
+        let url = match kind.name {
+            "admin" => app.admin_url().unwrap(),
+            "xmpp" => app.listen_urls().remove(1),
+            _ => app.listen_urls().remove(0),
+        };
         let mut socket = TcpStream::connect(url.split('/').nth(2).unwrap()).await?;
         socket.set_nodelay(true)?;
         let mut protocol = (kind.new)(Identity { user, number: NUMBER.fetch_add(1, Ordering::Relaxed) });
@@ -189,11 +196,18 @@ impl Bystander {
         check("create a temporary queue", session.create_temporary_queue()).await;
         check("close a connection", connection.close()).await;
 
+        // XMPP reaches only topics.
+        let mut subscriber = None;
+        if kind.name == "xmpp" {
+            let topic = Destination::topic(Self::QUEUE).unwrap();
+            subscriber = Some(check("subscribe", self.session.create_consumer(&topic)).await);
+        }
+        let consumer = subscriber.as_ref().unwrap_or(&self.consumer);
         let mut client = check("log in", Client::connect(app, kind, "alice", true)).await;
         let large =
             Outgoing { body_bytes: MIB, is_persistent: true, ..Outgoing::to(Place::queue(Self::QUEUE)) };
         check("send a large message", client.pipeline([Action::Send(large)])).await;
-        let delivery = check("receive a large message", self.consumer.receive()).await.unwrap();
+        let delivery = check("receive a large message", consumer.receive()).await.unwrap();
         assert!(delivery.message().size() >= MIB);
     }
 }
@@ -217,6 +231,14 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
     };
     let subscribe =
         |to| Action::Subscribe { to, selector: Some("p LIKE '%b%'".to_owned()), is_durable: false };
+    if kind.name == "xmpp" {
+        // XMPP has neither queues nor selectors.
+        let topic = Destination::topic(&name).unwrap();
+        client.pipeline([subscribe(Place::queue(&name)), send("a")]).await.unwrap();
+        wait_until("xmpp has joined", || broker.consumers().iter().any(|it| it.destination == topic)).await;
+        wait_until("xmpp has sent", || broker.counts(&topic).unwrap_or_default().enqueued == 1).await;
+        return;
+    }
     let stats = || broker.counts(&queue(&name)).unwrap_or_default();
     client.pipeline([send("a"), send("b")]).await.unwrap();
     wait_until(&format!("{} has sent", kind.name), || stats().pending == 2).await;

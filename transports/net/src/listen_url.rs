@@ -64,6 +64,9 @@ impl<P: Protocol> ListenUrl<P> {
                 let literal = parsed.target.parse::<SocketAddr>().ok();
                 errors.extend(network.check_exposure(address, literal.as_slice()).err());
                 errors.extend(parsed.encryption(network).err());
+                if let Some(address) = literal {
+                    errors.extend(Self::check_starttls(&parsed.url, address, network).err());
+                }
             }
             Err(error) => errors.push(error),
         }
@@ -98,14 +101,24 @@ impl<P: Protocol> ListenUrl<P> {
         Ok(options)
     }
 
+    /// Checks that a protocol with STARTTLS would not accept unencrypted passwords from other machines.
+    pub(crate) fn check_starttls(url: &str, address: SocketAddr, network: &Network) -> Result<(), BindError> {
+        if P::HAS_STARTTLS && !network.has_certificate() && !address.ip().is_loopback() {
+            let reason =
+                "clients on other machines must use STARTTLS, which requires a certificate in `[broker.tls]`";
+            return Err(BindError::Tls { url: url.to_owned(), reason });
+        }
+        Ok(())
+    }
+
     /// Returns the encryption mode that the URL specifies. Fails if `network` lacks the TLS configuration for
     /// that mode.
-    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS depends on the network"))]
     pub(crate) fn encryption(&self, network: &Network) -> Result<Encryption, BindError> {
         let error = |reason| BindError::Tls { url: self.url.clone(), reason };
+        let is_plain = P::SCHEMES.contains(&self.scheme);
         match self.options.need_client_auth {
-            None if P::SCHEMES.contains(&self.scheme) => Ok(Encryption::None),
-            _ if P::SCHEMES.contains(&self.scheme) => Err(error("`needClientAuth` requires a TLS scheme")),
+            None if is_plain && !(P::HAS_STARTTLS && network.has_certificate()) => Ok(Encryption::None),
+            _ if is_plain && !P::HAS_STARTTLS => Err(error("`needClientAuth` requires a TLS scheme")),
             #[cfg(not(feature = "tls"))]
             _ => Err(error("TLS requires the `tls` feature, which is not enabled in this build")),
             #[cfg(feature = "tls")]
@@ -116,7 +129,7 @@ impl<P: Protocol> ListenUrl<P> {
                 if is_mutual && !tls.has_client_ca() {
                     return Err(error("`needClientAuth` requires `broker.tls.client_ca`"));
                 }
-                Ok(Encryption::Tls { tls: tls.clone(), is_mutual })
+                Ok(Encryption::Tls { tls: tls.clone(), is_mutual, is_negotiated: is_plain })
             }
         }
     }
@@ -130,5 +143,7 @@ pub(crate) enum Encryption {
     Tls {
         tls: crate::tls::ServerTls,
         is_mutual: bool,
+        /// Whether [`Protocol::negotiate_tls`] precedes the handshake.
+        is_negotiated: bool,
     },
 }

@@ -48,6 +48,7 @@ impl Listener {
         let socket = network.bind_url(&url, &target).await?;
         let local_address = socket.local_addr().map_err(|error| BindError::Io { url, error })?;
         let url = format!("{scheme}://{local_address}");
+        ListenUrl::<P>::check_starttls(&url, local_address, &network)?;
         if matches!(encryption, Encryption::None) && !local_address.ip().is_loopback() {
             tracing::warn!(url, "acceptor does not use TLS; passwords and messages are sent unencrypted");
         }
@@ -190,8 +191,9 @@ impl<P: Protocol> AcceptLoop<P> {
         match &self.encryption {
             Encryption::None => Some(socket.into()),
             #[cfg(feature = "tls")]
-            Encryption::Tls { tls, is_mutual } => {
+            Encryption::Tls { tls, is_mutual, is_negotiated } => {
                 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+                let socket = if *is_negotiated { self.protocol.negotiate_tls(socket).await? } else { socket };
                 // The box frees the handshake state, which would otherwise enlarge every connection's task.
                 match Box::pin(tls.accept(socket, *is_mutual)).await {
                     Ok(stream) => return Some(stream),

@@ -174,6 +174,14 @@ impl Network {
         self.0.options.tls.as_ref()
     }
 
+    pub(crate) fn has_certificate(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls().is_some() {
+            return true;
+        }
+        false
+    }
+
     /// Returns the limits of each connection.
     #[must_use]
     pub fn limits(&self) -> Limits {

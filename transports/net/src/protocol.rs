@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::url_option::UrlOption;
+use tokio::net::TcpStream;
 
 use crate::client::Client;
 use crate::stream::Stream;
@@ -20,6 +21,9 @@ pub trait Protocol: Send + Sync + 'static {
     const SCHEMES: &'static [&'static str];
     /// The URL schemes that select the protocol over TLS.
     const TLS_SCHEMES: &'static [&'static str];
+    /// Whether the clients of [`Self::SCHEMES`] can upgrade to TLS. They then must if the broker has a certificate.
+    /// Without one, the protocol is offered only on loopback addresses. `auto://` never offers it. Default: `false`.
+    const HAS_STARTTLS: bool = false;
     /// The protocol-specific URL options. They are accepted in addition to the options common to all
     /// listeners.
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<Self::Options>>];
@@ -32,6 +36,13 @@ pub trait Protocol: Send + Sync + 'static {
     #[must_use]
     fn first_websocket_message(output: &[u8]) -> WebSocketMessage {
         WebSocketMessage::binary(output)
+    }
+
+    /// Talks to a client until both sides have agreed to start TLS, and returns the socket for the handshake. Returns
+    /// `None` if the client has been rejected. Called only if [`Self::HAS_STARTTLS`] is set. Implementations must apply
+    /// their own timeout, and must not retain any input.
+    async fn negotiate_tls(&self, socket: TcpStream) -> Option<TcpStream> {
+        Some(socket)
     }
 
     /// Serves a client until it disconnects, [`Client::eviction`] is notified or [`Client::stopping`] becomes

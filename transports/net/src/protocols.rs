@@ -119,9 +119,12 @@ impl Protocols {
     /// supports it, and any other option goes to the listener itself.
     fn select_auto(&self, address: &str, query: &str) -> Result<Selection, BindError> {
         let mut enabled = self.enabled(|_| true);
+        // Detection follows the TLS handshake, so a detected protocol could not upgrade its connection.
+        enabled.retain(|factory| !factory.has_starttls());
         let own = filter_query(query, |name| !enabled.iter().any(|factory| factory.has_option(name)));
         if let Some(names) = ListenUrl::<Auto>::parse_options(address, &own)?.protocol.protocols {
             enabled = self.enabled(|protocol| names.iter().any(|name| name.eq_ignore_ascii_case(protocol)));
+            enabled.retain(|factory| !factory.has_starttls());
             if enabled.len() != names.len() {
                 return Err(BindError::Options(UrlOptionError::Value {
                     url: address.to_owned(),
@@ -163,6 +166,9 @@ pub(crate) trait Factory: Send + Sync {
     fn schemes(&self) -> Vec<&'static str>;
     #[cfg(feature = "websocket")]
     fn has_subprotocols(&self) -> bool;
+    fn has_starttls(&self) -> bool {
+        false
+    }
     fn has_option(&self, name: &str) -> bool;
     fn validate(&self, url: &str, network: &Network) -> Vec<BindError>;
     fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError>;
@@ -184,6 +190,10 @@ impl<P: Protocol> Factory for TypedFactory<P> {
     #[cfg(feature = "websocket")]
     fn has_subprotocols(&self) -> bool {
         !P::SUBPROTOCOLS.is_empty()
+    }
+
+    fn has_starttls(&self) -> bool {
+        P::HAS_STARTTLS
     }
 
     fn has_option(&self, name: &str) -> bool {

@@ -70,5 +70,10 @@ pub(super) fn enabled() -> Protocols {
     #[cfg(not(feature = "http"))]
     protocols.add_disabled("http", &["http", "https"]);
 
+    #[cfg(feature = "xmpp")]
+    protocols.add(|broker, _, options| corriere_xmpp::Xmpp::new(broker, options));
+    #[cfg(not(feature = "xmpp"))]
+    protocols.add_disabled("xmpp", &["xmpp"]);
+
     protocols
 }
