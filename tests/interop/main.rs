@@ -26,5 +26,6 @@ mod selectors;
 mod soap;
 mod suite;
 mod test_broker;
+mod web;
 mod xa;
 mod xmpp;

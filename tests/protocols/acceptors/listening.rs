@@ -12,10 +12,10 @@ use crate::acceptors::clients::{Peer, socket};
 use crate::acceptors::server::Server;
 
 /// The Basic authentication header for `ann:secret`. `BOB` is the header for `bob:secret`.
-const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==";
-const BOB: &str = "authorization: Basic Ym9iOnNlY3JldA==";
+pub(super) const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==";
+pub(super) const BOB: &str = "authorization: Basic Ym9iOnNlY3JldA==";
 
-async fn start(name: &str, keys: &str) -> Result<Application, String> {
+pub(super) async fn start(name: &str, keys: &str) -> Result<Application, String> {
     let document = Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
     Application::from_document(document).listeners([]).start().await.map_err(|error| error.to_string())
 }

@@ -1,5 +1,6 @@
 //! Tests of the STOMP, WebSocket, REST, XMPP and `auto://` acceptors, with clients that write raw bytes.
 
+mod ajax;
 mod clients;
 mod fuzzing;
 mod listening;

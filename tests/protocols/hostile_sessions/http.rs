@@ -1,4 +1,4 @@
-//! The REST acceptor, with WS-Notification, and the admin API. Each request carries the credentials.
+//! The REST acceptor, with Ajax and WS-Notification, and the admin API. Each request carries the credentials.
 
 use std::fmt::Write;
 
@@ -116,6 +116,53 @@ impl Protocol for Rest {
                 request(identity, &line, JSON, &format!("[{}0]", "0,".repeat(500_000)))
             }
             Action::StartHuge(to) => head(identity, &format!("POST {}", path(to)), "text/plain", HUGE_BYTES),
+            Action::Trickle => "x".repeat(TRICKLE_BYTES),
+        };
+        output.extend_from_slice(text.as_bytes());
+    }
+}
+
+struct Ajax {
+    identity: Identity,
+    last_id: usize,
+}
+
+pub(super) fn ajax(identity: Identity) -> Box<dyn Protocol> {
+    Box::new(Ajax { identity, last_id: 0 })
+}
+
+impl Protocol for Ajax {
+    fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
+        Vec::new()
+    }
+
+    fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
+        const FORM: &str = "application/x-www-form-urlencoded";
+        self.last_id += 1;
+        let identity = &self.identity;
+        let post = |to: &Place| format!("POST /amq?destination={}://{}", to.kind(), escape(&to.name));
+        let text = match action {
+            Action::Send(message) => {
+                let mut form =
+                    format!("type=send&persistent={}&message={}", message.is_persistent, message.body());
+                for (name, value) in &message.properties {
+                    write!(form, "&{name}={}", escape(value)).unwrap();
+                }
+                request(identity, &post(&message.to), FORM, &form)
+            }
+            Action::Subscribe { to, selector, .. } => {
+                let session = format!("session={}-{}", identity.number, self.last_id);
+                let selector = escape(selector.as_deref().unwrap_or_default());
+                let form = format!("type=listen&message=id&{session}&selector={selector}");
+                let poll = request(identity, &format!("GET /amq?{session}&timeout=0"), FORM, "");
+                request(identity, &post(to), FORM, &form) + &poll
+            }
+            Action::Begin | Action::End { .. } => String::new(),
+            Action::Bomb(to) => {
+                let form = format!("type=send&amq-msg-type=stream&message=[{}0]", "0,".repeat(500_000));
+                request(identity, &post(to), FORM, &form)
+            }
+            Action::StartHuge(to) => head(identity, &post(to), FORM, HUGE_BYTES),
             Action::Trickle => "x".repeat(TRICKLE_BYTES),
         };
         output.extend_from_slice(text.as_bytes());

@@ -42,7 +42,7 @@ use crate::{MEASUREMENT, MEMORY, MIB};
 const MAX_MEMORY_BYTES: usize = 512 * MIB;
 const PASSWORD: &str = "hunter2";
 const CONFIG: &str = "
-listen = ['auto://127.0.0.1:0?wsn=true', 'xmpp://127.0.0.1:0']
+listen = ['auto://127.0.0.1:0?ajax=true&wsn=true', 'xmpp://127.0.0.1:0']
 users.guest = { password = 'hunter2' }
 users.eve = { password = 'hunter2', groups = ['eve'] }
 users.alice = { password = 'hunter2', groups = ['alice'] }

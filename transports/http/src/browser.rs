@@ -62,6 +62,10 @@ fn may_be_cross_site(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
     }
+    // Only a script can set this header, and a script of another origin would also cause an `Origin` header.
+    if headers.get("x-requested-with").is_some_and(|value| value == "XMLHttpRequest") {
+        return false;
+    }
     // Over plain HTTP, browsers send `Sec-Fetch-Site` only to `localhost`. Every browser's user agent contains
     // "Gecko". Testing for "Mozilla" would also reject PowerShell.
     headers

@@ -126,7 +126,7 @@ impl Caller {
 
     /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
     /// is blocking the send, the message is discarded.
-    pub(crate) async fn send(self, mut message: Message, mut meter: Meter) -> Result<MessageId> {
+    pub(crate) async fn send(&self, mut message: Message, mut meter: Meter) -> Result<MessageId> {
         // A small body is read even if the user's budget is full, so its send must not block.
         let may_block = !meter.is_full(message.size(), false);
         meter.set_buffered(message.size());
@@ -143,7 +143,7 @@ impl Caller {
             }
             Err(error) => return Err(error.into()),
         }
-        *self.peer.producer.lock() = Some((self.user, upstream));
+        *self.peer.producer.lock() = Some((self.user.clone(), upstream));
         Ok(id)
     }
 

@@ -15,6 +15,7 @@
 //! }
 //! ```
 
+mod ajax;
 mod api;
 mod body;
 mod browser;
@@ -31,6 +32,8 @@ mod write_timeout;
 #[cfg(feature = "wsn")]
 mod wsn;
 
+#[doc(hidden)]
+pub use ajax::fuzz_ajax;
 #[doc(hidden)]
 pub use fuzzing::fuzz;
 pub use options::HttpOptions;

@@ -82,11 +82,10 @@ pub(crate) fn decode(
     {
         mapping::set_header(&mut message, "content-type", content_type)?;
     }
-    let remaining = parameters.into_remaining();
-    if remaining.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_HEADER_BYTES {
+    if parameters.size() > MAX_HEADER_BYTES {
         return Err(Error::bad_request(format!("parameters exceed the limit of {MAX_HEADER_BYTES} bytes")));
     }
-    for (name, value) in &remaining {
+    for (name, value) in &parameters.into_remaining() {
         set_parameter(&mut message, name, value, now)?;
     }
     Ok(message)

@@ -1,12 +1,14 @@
 //! The options of `http://` listen URLs.
 
-use corriere_core::url_option::UrlOption;
+use corriere_core::url_option::{UrlOption, flag};
 use corriere_net::web::AllowedOrigins;
 use corriere_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings of an HTTP listener, which are parsed from its URL.
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
+    /// Whether the listener serves the `amq.js` protocol at `/amq`.
+    pub(crate) has_ajax: bool,
     pub(crate) max_body_bytes: usize,
     /// The limit on the combined number of waiting receives, leases and topic subscriptions.
     pub(crate) max_consumers: u16,
@@ -21,6 +23,7 @@ pub struct HttpOptions {
 impl Default for HttpOptions {
     fn default() -> Self {
         Self {
+            has_ajax: false,
             max_body_bytes: 100 * 1024 * 1024,
             max_consumers: 10_000,
             allowed_origins: AllowedOrigins::default(),
@@ -33,6 +36,10 @@ impl Default for HttpOptions {
 }
 
 pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
+    UrlOption {
+        name: "ajax",
+        set: |options, value| flag(value).map(|flag| options.protocol.has_ajax = flag),
+    },
     UrlOption {
         name: "allowedOrigins",
         set: |options, value| value.parse().map(|origins| options.protocol.allowed_origins = origins),
@@ -54,9 +61,7 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
     UrlOption {
         name: "wsn",
         #[cfg(feature = "wsn")]
-        set: |options, value| {
-            corriere_core::url_option::flag(value).map(|flag| options.protocol.wsn = Some(flag))
-        },
+        set: |options, value| flag(value).map(|flag| options.protocol.wsn = Some(flag)),
         #[cfg(not(feature = "wsn"))]
         set: |_, _| Err("a build with the `wsn` feature"),
     },

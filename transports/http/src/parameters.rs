@@ -47,6 +47,11 @@ impl Parameters {
         Ok(())
     }
 
+    /// Returns the total size of the names and values, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.0.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
+
     pub(crate) fn has(&self, name: &str, value: &str) -> bool {
         self.0.get(name).is_some_and(|it| it == value)
     }

@@ -19,7 +19,7 @@ use crate::caller::{Context, Peer};
 use crate::error::Unanswered;
 use crate::options::{HttpOptions, URL_OPTIONS};
 use crate::write_timeout::WriteTimeout;
-use crate::{api, browser};
+use crate::{ajax, api, browser};
 
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,7 +36,10 @@ impl Http {
     #[must_use]
     pub fn new(broker: BrokerContext, options: HttpOptions) -> Self {
         let cors = middleware::from_fn_with_state(Arc::new(options.allowed_origins.clone()), browser::guard);
-        let router = api::router();
+        let mut router = api::router();
+        if options.has_ajax {
+            router = router.route("/amq", ajax::routes());
+        }
         #[cfg(feature = "wsn")]
         let router = if options.wsn == Some(true) { router.merge(crate::wsn::router()) } else { router };
         Self(router.layer(cors).with_state(Arc::new(Context::new(broker, options))))

@@ -216,7 +216,7 @@ impl Call {
                 .properties_mut_unchecked()
                 .set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
             message.headers_mut().destination = Some(topic);
-            self.caller.clone().send(message, self.caller.meter()).await?;
+            self.caller.send(message, self.caller.meter()).await?;
         }
         Ok(())
     }
