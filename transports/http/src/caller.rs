@@ -50,7 +50,7 @@ impl Peer {
 }
 
 /// The authenticated sender of a request. It is extracted before the request body is read.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) context: Arc<Context>,
     pub(crate) user: User,
