@@ -74,12 +74,13 @@ struct ProtocolKind {
     new: fn(Identity) -> Box<dyn Protocol>,
 }
 
-const PROTOCOLS: [ProtocolKind; 7] = [
+const PROTOCOLS: [ProtocolKind; 8] = [
     ProtocolKind { name: "openwire", has_temporary_destinations: true, new: openwire::new },
     ProtocolKind { name: "stomp", has_temporary_destinations: true, new: stomp::new },
     ProtocolKind { name: "websocket", has_temporary_destinations: true, new: stomp::over_websocket },
     ProtocolKind { name: "amqp", has_temporary_destinations: true, new: amqp::new },
     ProtocolKind { name: "xmpp", has_temporary_destinations: false, new: xmpp::new },
+    ProtocolKind { name: "ajax", has_temporary_destinations: false, new: http::ajax },
     ProtocolKind { name: "rest", has_temporary_destinations: false, new: http::rest },
     ProtocolKind { name: "admin", has_temporary_destinations: false, new: http::admin },
 ];
