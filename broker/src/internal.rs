@@ -8,6 +8,9 @@ const JOB_QUEUE_PREFIX: &str = "$corriere.scheduled.";
 /// The internal queue that persists the ids used for duplicate detection (`_AMQ_DUPL_ID`), with one message
 /// per id.
 pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
+
+/// The internal queue that persists retained messages, wills and the state of mailboxes.
+pub(crate) const RECORD_QUEUE: &str = "$corriere.records";
 /// Percent-encodings of the characters that have a special meaning in a queue name.
 const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("*", "%2A"), (">", "%3E")];
 

@@ -8,6 +8,7 @@ use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::destinations::Swap;
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
+use super::records::Record;
 use super::scheduler::Firing;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
@@ -38,6 +39,13 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
+    /// Make a record the current one of its key, and remove the record that it replaces.
+    Record(Box<Record>),
+    /// Confirm a send or commit that has waited for the record of a retained message. It succeeds even if the record
+    /// was rejected, because its messages have been enqueued.
+    Enqueued(RequestId),
+    /// Reply to the request that has opened an existing mailbox.
+    MailboxResumed { mailbox: u64, request: RequestId },
     /// Rename a durable subscription.
     Rename(Box<Swap>),
     /// Log a warning if the store failed to record a virtual topic's new consumer queue.

@@ -1,6 +1,6 @@
 //! Estimates of the memory that a client's objects occupy, for quotas.
 
-use corriere_core::provider::Subscribe;
+use corriere_core::provider::{MailboxFilter, Subscribe};
 use corriere_core::{Destination, Selector};
 
 use crate::store::SubscriptionName;
@@ -24,6 +24,12 @@ pub(crate) fn of_destination(destination: &Destination) -> usize {
     let name = destination.name();
     let segments = if destination.is_physical() { 0 } else { name.split(['.', ',']).count() };
     name.len() + segments * SEGMENT_BYTES
+}
+
+/// Returns the size of a mailbox's filter, which is in the binding table even if it has no wildcards.
+pub(crate) fn of_filter(filter: &MailboxFilter) -> usize {
+    let name = filter.topic.name();
+    name.len() + filter.group.as_deref().map_or(0, str::len) + name.split('.').count() * SEGMENT_BYTES
 }
 
 pub(crate) fn of_selector(selector: Option<&Selector>) -> usize {

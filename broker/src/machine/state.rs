@@ -13,8 +13,10 @@ use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
 use super::ids::{ConnectionKey, transaction_key};
+use super::mailboxes::Mailboxes;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
+use super::records::Records;
 use super::scheduler::Scheduler;
 use super::settlements::Settlements;
 use super::store_shares::StoreShares;
@@ -64,6 +66,8 @@ pub struct Machine {
     pub(super) destinations: Destinations,
     pub(super) durables: DurableSubscriptions,
     pub(super) retained: RetainedMessages,
+    pub(super) mailboxes: Mailboxes,
+    pub(super) records: Records,
     pub(super) publications: Publications,
     pub(super) reaper: Reaper,
     pub(super) admission: Admission,
@@ -95,6 +99,8 @@ impl Machine {
             marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
             retained: RetainedMessages::new(config.memory_limit),
+            mailboxes: Mailboxes::default(),
+            records: Records::default(),
             publications: Publications::default(),
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),

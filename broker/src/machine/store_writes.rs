@@ -108,6 +108,29 @@ impl<C: Continuation> StoreWrites<C> {
         self.is_last_open = !needs_own_batch;
     }
 
+    /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use [`Self::extend_last`].
+    pub(crate) fn begin_batch(&mut self, operation: Option<StoreOperation>, continuation: C) {
+        let waiters = Waiters { continuations: vec![continuation], request: None };
+        self.batches.push((operation.into_iter().collect(), waiters));
+        self.is_last_open = false;
+    }
+
+    /// Adds an operation to the batch of the last recorded operation, so that the store applies both or neither.
+    pub(crate) fn extend_last(&mut self, operation: StoreOperation) {
+        if let Some((operations, _)) = self.batches.last_mut().expected() {
+            operations.push(operation);
+        }
+        self.is_last_open = false;
+    }
+
+    /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching `predicate`.
+    pub(crate) fn join_unsubmitted(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
+        let mut lists = self.batches.iter_mut().map(|(_, waiters)| &mut waiters.continuations);
+        if let Some(list) = lists.rfind(|list| list.iter().any(&predicate)).expected() {
+            list.push(continuation);
+        }
+    }
+
     /// Attaches a continuation to the batch of the last recorded operation.
     pub(crate) fn on_complete(&mut self, continuation: C) {
         if let Some((_, waiters)) = self.batches.last_mut().expected() {

@@ -50,6 +50,12 @@ pub(crate) enum Timer {
     ExpireDuplicateIds,
     /// Continues the search for suspended schedules that can be resumed.
     ReviewSuspendedJobs,
+    /// Publishes the will with this number.
+    Will(u64),
+    /// Deletes the mailbox with this number.
+    MailboxExpiry(u64),
+    /// Deletes the shared subscriptions of the groups of mailboxes that have no members.
+    DeleteGroups,
 }
 
 #[derive(Debug, Default)]
@@ -77,7 +83,11 @@ impl Timers {
 
     fn set_of(&mut self, timer: Timer) -> &mut BTreeSet<(Timestamp, Timer)> {
         match timer {
-            Timer::SendTimeout(_) | Timer::Expiry(_) | Timer::Redelivery(_) => &mut self.message_timers,
+            Timer::SendTimeout(_)
+            | Timer::Expiry(_)
+            | Timer::Redelivery(_)
+            | Timer::Will(_)
+            | Timer::MailboxExpiry(_) => &mut self.message_timers,
             _ => &mut self.timed,
         }
     }

@@ -7,13 +7,13 @@
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
-mod duplicate_ids;
 mod effect_queue;
 mod effects;
 mod executor;
 mod job_senders;
 mod pending;
 mod recorder;
+mod records;
 pub(crate) mod registry;
 mod state;
 mod timer;
@@ -33,7 +33,7 @@ use tracing::span::EnteredSpan;
 
 use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
-use crate::internal::DUPLICATE_ID_QUEUE;
+use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
 use crate::store::spill::SpillStore;
@@ -99,14 +99,17 @@ impl BrokerRuntime {
             }
         }))?;
         let mut recovered = std::mem::take(&mut opened.recovered);
-        let records =
-            recovered.queues.extract_if(.., |it| it.destination.name() == DUPLICATE_ID_QUEUE).next();
+        let [duplicate_ids, records] = [DUPLICATE_ID_QUEUE, RECORD_QUEUE]
+            .map(|name| recovered.queues.extract_if(.., |it| it.destination.name() == name).next());
         let spill = start_spill_store(&mut config);
         let send_timeout = config.send_timeout;
         let schedule_guard = config.schedule_guard.clone();
         let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
-        if records.is_some() {
+        if duplicate_ids.is_some() {
             machine.await_duplicate_ids();
+        }
+        if records.is_some() {
+            machine.await_records();
         }
         let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
@@ -145,8 +148,15 @@ impl BrokerRuntime {
         }
         // This first step also expires messages whose expiration passed while the broker was down.
         runtime.post(Input::StartCleanup);
-        if let Some(records) = records {
-            runtime.spawn(duplicate_ids::load(Arc::downgrade(&runtime), records));
+        if let Some(queue) = duplicate_ids {
+            runtime.spawn(records::load(Arc::downgrade(&runtime), queue, |records, is_last| {
+                Input::DuplicateIdsLoaded { records, is_last }
+            }));
+        }
+        if let Some(queue) = records {
+            runtime.spawn(records::load(Arc::downgrade(&runtime), queue, |records, is_last| {
+                Input::RecordsLoaded { records, is_last }
+            }));
         }
         Ok(runtime)
     }

@@ -23,6 +23,7 @@ mod harness;
 mod input_batching;
 mod large_transactions;
 mod limits;
+mod mailboxes;
 mod management;
 mod memory;
 mod messages;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{AccessCheck, Ack, Cause, SubscriptionKind};
+use super::{AccessCheck, Ack, Cause, MailboxCommand, SubscriptionKind};
 use crate::destination::Destination;
 use crate::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
@@ -280,6 +280,8 @@ pub enum AcceptorCommand {
     /// Ends the subscriptions, browsers and blocked sends that the client is no longer permitted to have. Only the
     /// broker's network layer submits this command, after the permissions have changed.
     Reauthorize(Arc<dyn AccessCheck>),
+    /// Opens or changes the connection's mailbox: a topic subscription with changing filters, and a will.
+    Mailbox(Box<MailboxCommand>),
 }
 
 /// The acknowledgement mode of a session.

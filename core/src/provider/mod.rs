@@ -16,6 +16,7 @@ mod completion;
 mod connect_options;
 mod error;
 mod event;
+mod mailbox;
 mod password_source;
 mod receipt;
 mod scheme;
@@ -37,6 +38,9 @@ pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};
+pub use mailbox::{
+    MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
+};
 pub use password_source::PasswordSource;
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};

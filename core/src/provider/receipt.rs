@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
 
-use super::{ListedSubscription, ProviderError};
+use super::{ListedSubscription, MailboxContents, ProviderError};
 use crate::destination::Destination;
 use crate::id::Xid;
 
@@ -28,6 +28,8 @@ pub enum Confirmation {
     Created(Destination),
     /// The complete result of `Command::ListSubscriptions`.
     Subscriptions(Vec<ListedSubscription>),
+    /// The contents of the existing mailbox that `MailboxCommand::Open` has opened.
+    Resumed(Box<MailboxContents>),
 }
 
 /// A future that resolves to the result of a command. Dropping it does not cancel the command.

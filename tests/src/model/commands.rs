@@ -57,6 +57,7 @@ impl Model {
             | Input::Scanned { .. }
             | Input::Spilled { .. }
             | Input::DuplicateIdsLoaded { .. }
+            | Input::RecordsLoaded { .. }
             | Input::StartCleanup
             | Input::ResumeSchedules
             | Input::DeleteDestination { .. } => {}

@@ -45,6 +45,7 @@ impl Model {
             Input::Disconnected { .. }
             | Input::Spilled { .. }
             | Input::DuplicateIdsLoaded { .. }
+            | Input::RecordsLoaded { .. }
             | Input::StartCleanup
             | Input::ResumeSchedules
             | Input::DeleteDestination { .. }

@@ -37,6 +37,7 @@ pub struct Client {
     stopping: watch::Receiver<bool>,
     eviction: Arc<Notify>,
     is_authenticated: AtomicBool,
+    takes_over: AtomicBool,
     account: Mutex<Account>,
     /// The identity that a server with its own accept loop has already verified.
     #[cfg(feature = "security")]
@@ -59,6 +60,7 @@ impl Client {
             stopping,
             eviction: Arc::default(),
             is_authenticated: AtomicBool::new(false),
+            takes_over: AtomicBool::new(false),
             lapse: Arc::default(),
             #[cfg(feature = "security")]
             certificate: None,
@@ -145,6 +147,12 @@ impl Client {
     #[must_use]
     pub fn budget(&self) -> Budget {
         self.network.budgets().get(&self.account())
+    }
+
+    /// Makes [`Client::connect`] evict the connection that has the same user and client id, instead of failing. That
+    /// connection must have called this method too.
+    pub fn enable_takeover(&self) {
+        self.takes_over.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
@@ -282,7 +290,14 @@ impl Client {
             let reason = "the connection id contains a control character".to_owned();
             return Err(ProviderError::Security { reason });
         }
-        let registration = self.network.registry().register(user.as_ref(), &options, &self.eviction).await?;
+        let registry = self.network.registry();
+        let mut registration = registry.register(user.as_ref(), &options, &self.eviction).await?;
+        if self.takes_over.load(Ordering::Relaxed)
+            && let Some(client_id) = &options.client_id
+        {
+            let takeover = Box::pin(registry.take_over(user.as_ref(), client_id, &self.eviction));
+            registration.client_id = Some(Box::new(takeover.await?));
+        }
         // The connection that this one replaces has released its charges by now.
         let _charge = match account.user() {
             Some(_) => Some(account.charge(Resource::Connections, 1)?),

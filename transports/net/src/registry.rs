@@ -30,9 +30,24 @@ pub struct Registration {
     registry: Arc<Registry>,
     key: Key,
     closed: watch::Sender<()>,
+    /// The reservation of the client id, if the connection has taken it over.
+    pub(crate) client_id: Option<Box<Registration>>,
 }
 
 impl Registry {
+    /// Registers a connection under `client_id`. If an earlier connection of the same user has registered that client
+    /// id, closes it and waits for it to terminate.
+    pub(crate) async fn take_over(
+        self: &Arc<Self>,
+        user: Option<&Arc<str>>,
+        client_id: &str,
+        eviction: &Arc<Notify>,
+    ) -> Result<Registration, ProviderError> {
+        // No real connection id contains a control character.
+        let options = ConnectOptions::new(ConnectionId::from_peer(&format!("\n{client_id}")));
+        self.register(user, &options, eviction).await
+    }
+
     /// Registers a connection under its id. If the same user already uses the id, closes that connection
     /// and waits for it to terminate.
     ///
@@ -56,7 +71,12 @@ impl Registry {
                         key.clone(),
                         Entry { options: options.clone(), eviction: Arc::clone(eviction), closed },
                     );
-                    return Ok(Registration { registry: Arc::clone(self), key, closed: sender });
+                    return Ok(Registration {
+                        registry: Arc::clone(self),
+                        key,
+                        closed: sender,
+                        client_id: None,
+                    });
                 };
                 if entry.options != *options {
                     let id = id.as_str().escape_debug();

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Capabilities, Command, ProviderConnection, Receipt};
+use corriere_core::provider::{
+    AcceptorCommand, Capabilities, Command, MailboxCommand, ProviderConnection, Receipt,
+};
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Value};
 
@@ -32,6 +34,11 @@ impl UserIdConnection {
             && (self.user.is_some() || send.message.properties().get(USER_ID).is_some())
         {
             set_user_id(Arc::make_mut(&mut send.message), self.user.as_ref());
+        } else if let Command::Acceptor(AcceptorCommand::Mailbox(command)) = command
+            && let MailboxCommand::Open(open) = &mut **command
+            && let Some(will) = &mut open.will
+        {
+            set_user_id(Arc::make_mut(will), self.user.as_ref());
         }
     }
 }

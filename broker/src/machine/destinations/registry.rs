@@ -356,6 +356,13 @@ impl Destinations {
         }
     }
 
+    pub(crate) fn set_durable_offline(&mut self, queue: QueueKey, is_offline: bool) {
+        if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
+        {
+            filter.is_offline = is_offline;
+        }
+    }
+
     fn durable_filter(&self, queue: QueueKey) -> Option<&Filter<Arc<str>>> {
         let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
         self.topics.get(&topic)?.durable.get(&queue)
@@ -664,7 +671,8 @@ impl Destinations {
             .values()
             .map(Queue::destination)
             .filter(|name| !name.is_topic() && !is_internal(name));
-        queues.chain(self.topics.values().map(|it| &it.destination)).cloned().collect()
+        let topics = self.topics.values().map(|it| &it.destination).filter(|name| !is_internal(name));
+        queues.chain(topics).cloned().collect()
     }
 
     /// Returns the queues that hold a destination's messages: one for a queue destination, or one per
@@ -699,5 +707,9 @@ impl Destinations {
 
 /// Returns the topic or topic pattern whose messages are forwarded to `destination`, if any.
 fn forwarded_from(config: &BrokerConfig, destination: &Destination) -> Option<Destination> {
+    // Only its filters forward to the topic of a mailbox.
+    if is_internal(destination) {
+        return None;
+    }
     if destination.is_physical() { config.virtual_topic(destination) } else { Some(destination.clone()) }
 }

@@ -267,6 +267,15 @@ impl Destinations {
         }
     }
 
+    /// Forwards the messages of the topics that match `pattern` to `mailbox`, the private topic of a mailbox.
+    pub(crate) fn bind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
+        self.bindings.insert(pattern, &Binding::Forward(mailbox.clone()));
+    }
+
+    pub(crate) fn unbind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
+        self.bindings.remove(pattern, &Binding::Forward(mailbox.clone()));
+    }
+
     /// Returns the wildcard consumers that match a queue.
     pub(crate) fn bound_consumers(&self, queue: &Destination) -> BTreeSet<ConsumerKey> {
         let mut consumers = BTreeSet::new();

@@ -32,11 +32,13 @@ pub(super) struct Filter<P> {
     pub(super) selector: Option<Selector>,
     /// Whether the filter rejects all messages, because the subscription is closed or is being replaced.
     pub(super) is_suspended: bool,
+    /// Whether the filter rejects non-persistent messages, because its mailbox or group has no consumer.
+    pub(super) is_offline: bool,
 }
 
 impl<P: PartialEq> Filter<P> {
     pub(super) fn new(no_local: bool, subscriber: P, selector: Option<Selector>) -> Self {
-        Self { no_local: no_local.then_some(subscriber), selector, is_suspended: false }
+        Self { no_local: no_local.then_some(subscriber), selector, is_suspended: false, is_offline: false }
     }
 
     /// Returns the cost of the selector for a message whose headers and properties take `header_bytes`.
@@ -60,6 +62,7 @@ impl<P: PartialEq> Filter<P> {
 
     pub(super) fn accepts(&self, publisher: Option<&P>, message: &Message) -> bool {
         !self.is_suspended
+            && (!self.is_offline || message.headers().is_persistent())
             && self.no_local.as_ref().is_none_or(|subscriber| publisher != Some(subscriber))
             && self.selector.as_ref().is_none_or(|selector| selector.matches_delivery(message, 1))
     }

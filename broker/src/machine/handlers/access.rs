@@ -63,7 +63,12 @@ impl Machine {
         } else {
             return;
         };
-        let Err(error) = access.check_read(destination) else { return };
+        // The consumer of a mailbox reads the topics of its filters.
+        let checked = match self.mailboxes.find(destination) {
+            Some(mailbox) => mailbox.filters().try_for_each(|it| access.check_read(&it.settings.topic)),
+            None => access.check_read(destination),
+        };
+        let Err(error) = checked else { return };
         self.context.budget().charge_settlement(CLOSE_COST);
         let event = Event::SubscriptionEnded { subscription: key.1, error };
         self.context.effects().notifications.push((key.0, event));

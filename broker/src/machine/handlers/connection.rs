@@ -77,6 +77,7 @@ impl Machine {
                 self.context.schedule_queue(queue);
             }
         }
+        self.update_offline(key);
         if let Some((queue, _)) = closed
             && self.discard_at_once(key, queue)
         {
@@ -239,6 +240,7 @@ impl Machine {
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(connection, &destination);
         }
+        self.leave_mailbox(connection);
         self.advise_connection(connection, false);
         self.clients.disconnect(connection);
     }

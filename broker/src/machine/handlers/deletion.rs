@@ -55,6 +55,7 @@ impl Machine {
         }
         self.remove_destination(destination);
         self.retained.clear(destination);
+        self.remove_dropped_retained();
         Ok(())
     }
 

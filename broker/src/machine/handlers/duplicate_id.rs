@@ -17,7 +17,7 @@ use crate::machine::ids::transaction_key;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::producers::send_id;
-use crate::store::{RemoveReason, StoreOperation, StoredId};
+use crate::store::StoredId;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of expired duplicate ids that are removed in one state machine step.
@@ -136,15 +136,5 @@ impl Machine {
             self.timers.insert(now.saturating_add(delay), Timer::ExpireDuplicateIds);
         }
         self.remove_records(records.into_iter().flatten());
-    }
-
-    fn remove_records(&mut self, records: impl IntoIterator<Item = StoredId>) {
-        for stored in records {
-            self.writes.record(StoreOperation::Remove {
-                stored,
-                reason: RemoveReason::Expired,
-                transaction: None,
-            });
-        }
     }
 }

@@ -75,6 +75,7 @@ impl Machine {
             {
                 machine.durables.mark_stored(name, key);
                 machine.durables.set_offline_since(name, durable.offline_since);
+                machine.recover_mailbox(name, &durable.topic, key);
                 machine.recover_queue(
                     key,
                     durable.totals,

@@ -192,7 +192,9 @@ impl Machine {
     pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
         let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
         self.report_discards_from(key, reason, pending);
-        self.advise_subscription_deleted(key);
+        if !self.forget_mailbox(key) {
+            self.advise_subscription_deleted(key);
+        }
         if let Some(backlog) = self.destinations.delete_queue(key).expected() {
             self.reap(key, backlog);
         }

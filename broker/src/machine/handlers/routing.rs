@@ -10,6 +10,7 @@ use corriere_core::{DeliveryMode, Destination, DiscardReason, Message};
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
+use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
@@ -131,35 +132,53 @@ impl Machine {
     /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
     /// asks for it to be retained.
     pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>) {
-        let topic = self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary());
-        let Some(topic) = topic else { return };
+        let Some(topic) = self.retaining_topic(target) else { return };
         let count = self.destinations.limits(topic, Some(target)).retained_messages;
-        if !self.retained.record(topic, message, count)
-            && self.warnings.is_due(topic, WarningKind::Eviction, self.context.now())
-        {
-            let text = "dropping retained messages: they exceed one eighth of `broker.memory_limit`";
-            self.warn(topic.clone(), None, text.to_owned());
+        let is_flagged = RetainedMessages::is_flagged(message);
+        if !is_flagged && count == 0 {
+            return;
         }
+        let topic = topic.clone();
+        let fits = self.retained.record(&topic, message, count);
+        if is_flagged {
+            self.store_retained(&topic, message);
+        }
+        self.remove_dropped_retained();
+        if !fits && self.warnings.is_due(&topic, WarningKind::Eviction, self.context.now()) {
+            let text = "dropping retained messages: they exceed one eighth of `broker.memory_limit`";
+            self.warn(topic, None, text.to_owned());
+        }
+    }
+
+    /// Returns the name of the topic `target`, if it can retain messages.
+    pub(super) fn retaining_topic(&self, target: Target) -> Option<&Destination> {
+        self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary())
     }
 
     /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
     pub(super) fn replay_retained(&mut self, key: QueueKey, subscribe: &Subscribe) {
-        let Some(queue) = self.destinations.queue(key) else { return };
         if !subscribe.is_retroactive {
             return;
         }
-        let (target, is_persistent) = (queue.target(), queue.is_persistent());
-        for mut message in self.retained.matching(&subscribe.destination) {
-            let is_selected = subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1));
-            if is_selected && !message.headers().is_expired(self.context.now()) {
-                if is_persistent {
-                    // A durable subscription expects every persistent message to be in the store.
-                    Arc::make_mut(&mut message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
-                }
-                let message = self.cache.insert(message, target);
-                self.enqueue(key, message, EnqueueReason::Sent);
+        for message in self.retained.matching(&subscribe.destination) {
+            if subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1)) {
+                self.enqueue_retained(key, message);
             }
         }
+    }
+
+    /// Enqueues a copy of a retained message, unless the message has expired.
+    pub(super) fn enqueue_retained(&mut self, key: QueueKey, mut message: Arc<Message>) {
+        let Some(queue) = self.destinations.queue(key) else { return };
+        if message.headers().is_expired(self.context.now()) {
+            return;
+        }
+        if queue.is_persistent() {
+            // A durable subscription expects every persistent message to be in the store.
+            Arc::make_mut(&mut message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+        }
+        let message = self.cache.insert(message, queue.target());
+        self.enqueue(key, message, EnqueueReason::Sent);
     }
 }
 

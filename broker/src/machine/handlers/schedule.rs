@@ -206,6 +206,10 @@ impl Machine {
     /// write for the queue completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         let now = self.context.now();
+        if self.records.loading().is_some() {
+            // The queue is scheduled again when the filters of the mailboxes are known.
+            return;
+        }
         let mut suspended = 0;
         while let Some(queue) = self.destinations.queue(key)
             && queue.usage().consumers() < MAX_FIRINGS as u64
@@ -330,7 +334,12 @@ impl Machine {
 
     /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
     /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
-    fn make_space_for_firing(&mut self, message: &Arc<Message>, target: &Destination, is_last: bool) -> bool {
+    pub(super) fn make_space_for_firing(
+        &mut self,
+        message: &Arc<Message>,
+        target: &Destination,
+        is_last: bool,
+    ) -> bool {
         let demand = Demand {
             destination: target.clone(),
             message: Arc::clone(message),

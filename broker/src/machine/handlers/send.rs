@@ -22,6 +22,7 @@ use crate::machine::admission::{DuplicateKey, Original, SendRequest};
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
+use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
 use crate::machine::queue::Queue;
@@ -73,7 +74,14 @@ impl Machine {
             self.create_mirrors(connection, message)?;
         }
         self.divert_if_scheduled(connection, message)?;
-        self.create_for_send(connection, message.headers().destination.as_ref().ok_or_else(no_destination)?)
+        let destination = message.headers().destination.as_ref().ok_or_else(no_destination)?;
+        if self.mailboxes.attachment(connection).is_some() {
+            self.check_state_quota(connection, message)?;
+            if self.is_transient(destination) {
+                return Ok(());
+            }
+        }
+        self.create_for_send(connection, destination)
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
@@ -104,8 +112,17 @@ impl Machine {
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
         let Some(to) = &headers.destination else { return false };
-        if !headers.is_persistent() || to.is_temporary() {
+        if !headers.is_persistent() {
             return false;
+        }
+        if self.state_key_of(sender, message).is_some() {
+            return true;
+        }
+        if to.is_temporary() {
+            return false;
+        }
+        if to.is_topic() && RetainedMessages::is_flagged(message) {
+            return true;
         }
         if !to.is_topic() && !self.destinations.has_forward_rules() {
             return true;
@@ -171,6 +188,11 @@ impl Machine {
     /// non-transacted message is persisted if necessary and then enqueued.
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
         let (message, used_before) = (send.message, self.cache.used());
+        if self.mailboxes.attachment(request.connection).is_some()
+            && let Some(destination) = &message.headers().destination
+        {
+            self.create_transient_topic(destination);
+        }
         let routed = self.route_send(Arc::clone(&message), request.connection).expected();
         let id = message.headers().message_id.as_ref().expected();
         let (Some(mut routed), Some(id)) = (routed, id) else {
@@ -185,13 +207,23 @@ impl Machine {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
         }
-        if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
+        let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None);
+        let state_key = self.state_key_of(request.connection, &message);
+        if append.is_some() || state_key.is_some() {
+            let (target, body) = (routed.target, routed.message.body().cloned());
             self.dedup.begin_storing(qualify(sender(&message), id));
-            self.writes.record(append);
-            return self.writes.on_complete(OnStored::Send { routed, message, request });
+            self.writes.begin_batch(append, OnStored::Send { routed, message, request });
+            if let Some(key) = state_key {
+                self.add_state_of_send(key);
+            }
+            if let Some(body) = body {
+                self.store_retained_early(target, &body);
+            }
+            return;
         }
+        let write_count = self.records.write_count();
         self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
-        self.confirm(request.id, Ok(Confirmation::Done));
+        self.confirm_enqueued(request.id, write_count);
     }
 
     /// Adds a routed message to the transaction `key`. `used_before` is the cache's memory usage before the
@@ -298,6 +330,7 @@ impl Machine {
     ) {
         let Some(id) = send_id(message).expected() else { return };
         let resends = self.dedup.end_storing(&id);
+        let write_count = self.records.write_count();
         let result = match outcome {
             Ok(()) => {
                 self.dedup.record_stored(&id);
@@ -323,7 +356,10 @@ impl Machine {
         for resend in resends {
             self.confirm(resend.id, result.clone());
         }
-        self.confirm(request.id, result);
+        match result {
+            Ok(_) => self.confirm_enqueued(request.id, write_count),
+            Err(error) => self.confirm(request.id, Err(error)),
+        }
     }
 
     /// Enqueues a message on its queue, or on every matching subscription of its topic. `from` is the
@@ -414,7 +450,7 @@ impl Machine {
     }
 }
 
-fn no_destination() -> ProviderError {
+pub(super) fn no_destination() -> ProviderError {
     ProviderError::InvalidDestination {
         destination: "the message's destination".to_owned(),
         reason: "header `destination` is not set".to_owned(),

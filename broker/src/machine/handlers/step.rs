@@ -18,7 +18,7 @@ use crate::machine::timers::Timer;
 use crate::store::{StoreError, SubscriptionName};
 
 /// When to send the reply to a successful command.
-enum Reply {
+pub(super) enum Reply {
     Now(Confirmation),
     /// Reply after the command's store writes complete.
     WhenStored,
@@ -77,6 +77,12 @@ impl Machine {
         self.context.renew_budget();
         let mut follows_completion = false;
         for input in inputs {
+            if let Some(loading) = self.records.loading()
+                && is_request(&input)
+            {
+                loading.inputs.push(input);
+                continue;
+            }
             let input = match &mut self.held {
                 Some(held) => held.hold(input),
                 None => Some(input),
@@ -172,6 +178,9 @@ impl Machine {
             Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
             Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
             Timer::Reap => self.run_reaper(),
+            Timer::Will(number) => self.publish_will(number),
+            Timer::MailboxExpiry(number) => self.expire_mailbox(number),
+            Timer::DeleteGroups => self.delete_abandoned_groups(),
         }
     }
 
@@ -219,6 +228,7 @@ impl Machine {
             Input::Loaded { messages } => self.on_loaded(messages),
             Input::Scanned { page, result } => self.on_scanned(page, result),
             Input::DuplicateIdsLoaded { records, is_last } => self.on_duplicate_ids_loaded(records, is_last),
+            Input::RecordsLoaded { records, is_last } => self.on_records_loaded(records, is_last),
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
@@ -353,7 +363,7 @@ impl Machine {
                     .notifications
                     .extend(self.destinations.temporaries().watch(connection));
             }
-            Command::Acceptor(command) => self.handle_acceptor_command(connection, command)?,
+            Command::Acceptor(command) => return self.handle_acceptor_command(connection, request, command),
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
                 self.close(connection, Scope::Connection, cause);
@@ -366,8 +376,9 @@ impl Machine {
     fn handle_acceptor_command(
         &mut self,
         connection: ConnectionKey,
+        request: RequestId,
         command: AcceptorCommand,
-    ) -> Result<(), ProviderError> {
+    ) -> Result<Reply, ProviderError> {
         match command {
             AcceptorCommand::AbortSubscription { subscription, last_delivered, cause } => {
                 let key = (connection, subscription);
@@ -385,13 +396,16 @@ impl Machine {
                 self.fail_active_transaction(connection, Some(&transaction), &reason);
             }
             AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, access),
+            AcceptorCommand::Mailbox(command) => {
+                return self.handle_mailbox_command(connection, request, *command);
+            }
             // The runtime keeps track of client ids.
             AcceptorCommand::ReleaseClientId => {
                 let cause = Cause::failure("the connection was lost before the transaction was committed");
                 self.close(connection, Scope::Client, cause);
             }
         }
-        Ok(())
+        Ok(Reply::WhenStored)
     }
 
     /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were waiting for
@@ -444,6 +458,9 @@ impl Machine {
                         self.charge_new_owner(swap.new_name());
                     }
                 }
+                OnStored::Record(record) => self.on_record_stored(*record, outcome),
+                OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
+                OnStored::MailboxResumed { mailbox, request } => self.confirm_resumed(mailbox, request),
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {
                     self.clients.confirm_after_dispatch(consumer, request);
@@ -478,4 +495,16 @@ impl Machine {
             self.confirm(request, Ok(Confirmation::Done));
         }
     }
+}
+
+/// Returns whether `input` comes from a client or an operator.
+fn is_request(input: &Input) -> bool {
+    matches!(
+        input,
+        Input::Connect { .. }
+            | Input::Command { .. }
+            | Input::Disconnected { .. }
+            | Input::Admin { .. }
+            | Input::DeleteDestination { .. }
+    )
 }

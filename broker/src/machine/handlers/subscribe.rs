@@ -251,7 +251,16 @@ impl Machine {
                 None if queue.destination().virtual_topic().is_some() => (None, Arc::default()),
                 None => continue,
             };
-            listed.push(ListedSubscription { client_id, name, destination: queue.destination().clone() });
+            let Some(mailbox) = self.mailboxes.find(queue.destination()) else {
+                listed.push(ListedSubscription { client_id, name, destination: queue.destination().clone() });
+                continue;
+            };
+            for filter in mailbox.filters() {
+                if let Some(name) = filter.durable_name() {
+                    let (client_id, destination) = (client_id.clone(), filter.settings.topic.clone());
+                    listed.push(ListedSubscription { client_id, name, destination });
+                }
+            }
         }
         listed
     }

@@ -159,6 +159,7 @@ impl Machine {
     /// Removes the messages that a committed transaction has acknowledged, and enqueues its sends. Returns what is left
     /// when the budget is spent.
     pub(super) fn continue_commit(&mut self, mut commit: Commit) -> Option<Commit> {
+        let write_count = self.records.write_count();
         while commit.duplicate_ids.len() + commit.acks.len() + commit.sends.len() > 0 {
             if self.context.budget().is_spent_for_settlement() {
                 return Some(commit);
@@ -183,7 +184,7 @@ impl Machine {
             }
         }
         self.notify_participants(&commit.key, commit.participants, true);
-        self.confirm(commit.request, Ok(Confirmation::Done));
+        self.confirm_enqueued(commit.request, write_count);
         None
     }
 

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::provider::{
-    AcceptorCommand, AccessCheck, Capabilities, Command, ProviderConnection, ProviderError, Receipt,
-    SubscriptionKind,
+    AcceptorCommand, AccessCheck, Capabilities, Command, MailboxCommand, ProviderConnection, ProviderError,
+    Receipt, SubscriptionKind,
 };
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, Message, TransactionId};
@@ -107,6 +107,16 @@ impl AuthorizedConnection {
             Command::CreateTemporary { .. } => Err(self
                 .principal
                 .denial("may not create temporary destinations (`broker.temporary_destination_groups`)")),
+            Command::Acceptor(AcceptorCommand::Mailbox(command)) => match &**command {
+                MailboxCommand::Open(open) => match &open.will {
+                    Some(will) => self.check_will(will),
+                    None => Ok(()),
+                },
+                MailboxCommand::Bind { filter, .. } => check_read(&self.principal, &filter.topic),
+                MailboxCommand::Unbind { .. } | MailboxCommand::Put { .. } | MailboxCommand::Leave { .. } => {
+                    Ok(())
+                }
+            },
             // These commands affect only resources of this connection or of its user.
             Command::OpenSession { .. }
             | Command::CloseSession { .. }
@@ -169,6 +179,13 @@ impl AuthorizedConnection {
             return Err(self.principal.denial(reason));
         }
         Ok(())
+    }
+
+    fn check_will(&self, will: &Message) -> Result<(), AccessDenied> {
+        match &will.headers().destination {
+            Some(destination) => self.check_write(destination),
+            None => Err(self.principal.denial("set a will without a destination")),
+        }
     }
 
     fn check_scheduler_request(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::Destination;
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, ProviderError};
 use thiserror::Error;
 use tokio::sync::watch;
 
@@ -127,6 +127,10 @@ impl Principal {
     pub fn check(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
         if self.is_admin() {
             return Ok(());
+        }
+        // A mailbox holds the messages of other topics, to which other rules apply.
+        if destination.name().starts_with(MAILBOX_TOPIC_PREFIX) {
+            return Err(self.denial(format_args!("must be in the group `{ADMINS}` to use {destination}")));
         }
         destination.members().try_for_each(|member| {
             self.check_rules(permission, &member)?;

@@ -1,27 +1,33 @@
-//! Loads the persisted duplicate-detection ids in the background after a restart.
+//! Loads the internal queues that exist only in the store, in the background after a restart.
 //!
-//! The state machine holds back the sends that have a duplicate id until all ids are loaded.
+//! The state machine holds back the inputs that depend on such a queue until all of its records are loaded.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
+use corriere_core::Message;
 use tokio::sync::oneshot;
 
 use super::BrokerRuntime;
 use crate::machine::Input;
-use crate::store::{MessageStore, RecoveredQueue, ScanRange, StoreError};
+use crate::store::{MessageStore, RecoveredQueue, ScanRange, StoreError, StoredId};
 
 const RECORDS_PER_LOAD: usize = 256;
 
-/// Passes the duplicate detection ids stored in `queue` to the state machine, oldest first.
+/// Makes an input of some records, and of whether they are the last.
+type ToInput = fn(Vec<(StoredId, Arc<Message>)>, bool) -> Input;
+
+/// Passes the records in `queue` to the state machine, oldest first.
 ///
-/// An unreadable id is logged and skipped, because a possible duplicate message is less harmful than sends that
-/// wait forever.
-pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue) {
+/// An unreadable record is logged and skipped, because its loss is less harmful than requests that wait forever.
+pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue, to_input: ToInput) {
+    let log = |error: &StoreError| {
+        tracing::error!(%error, queue = queue.destination.name(), "cannot read the broker's own records");
+    };
     let mut ids: BTreeMap<_, _> = queue.messages.iter().map(|it| (it.sequence, it.stored)).collect();
-    for page in queue.pages {
+    for page in &queue.pages {
         let recipient = queue.destination.clone().into();
-        let range = ScanRange { recipient, priority: None, sequences: page.sequences };
+        let range = ScanRange { recipient, priority: None, sequences: page.sequences.clone() };
         let Some(result) = read(&runtime, |store, callback| store.scan(range, callback)).await else {
             return;
         };
@@ -40,9 +46,9 @@ pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue) {
                 Err(error) => log(&error),
             }
         }
-        BrokerRuntime::post_to(&runtime, Input::DuplicateIdsLoaded { records, is_last: false });
+        BrokerRuntime::post_to(&runtime, to_input(records, false));
     }
-    BrokerRuntime::post_to(&runtime, Input::DuplicateIdsLoaded { records: Vec::new(), is_last: true });
+    BrokerRuntime::post_to(&runtime, to_input(Vec::new(), true));
 }
 
 /// Runs a store read without keeping the broker alive. Returns `None` if the broker has stopped.
@@ -55,14 +61,10 @@ async fn read<T: Send + 'static>(
     let result = receiver.await;
     let runtime = runtime.upgrade()?;
     if result.is_err() {
-        runtime.on_store_failure("the store did not answer a read of the duplicate detection ids");
+        runtime.on_store_failure("the store did not answer a read of the broker's own records");
     }
     if runtime.lock().stopped.is_some() {
         return None;
     }
     result.ok()
-}
-
-fn log(error: &StoreError) {
-    tracing::error!(%error, "cannot read duplicate detection ids from the store");
 }

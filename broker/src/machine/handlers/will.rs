@@ -1,0 +1,154 @@
+//! Wills: the messages that the broker publishes for a mailbox whose connection has ended.
+//!
+//! A will is stored while its connection is open, so a restart publishes the wills of the connections that a crash
+//! has ended. A crash during the publication can publish a will twice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use corriere_core::quota::Resource;
+use corriere_core::{DiscardReason, Message, Timestamp};
+
+use super::mailbox::milliseconds;
+use super::routing::check_sendable;
+use super::send::no_destination;
+use crate::internal;
+use crate::machine::budget::COPY_COST;
+use crate::machine::errors::Expected;
+use crate::machine::footprint::weight;
+use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
+use crate::machine::mailboxes::Will;
+use crate::machine::records::RecordKey;
+use crate::machine::scheduler::job;
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+
+/// The time after which a will that is waiting for memory tries again.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+impl Machine {
+    /// Validates and charges the will of `connection`. The caller must set its mailbox.
+    pub(super) fn prepare_will(
+        &mut self,
+        connection: ConnectionKey,
+        message: &Message,
+        delay: Duration,
+    ) -> Result<Will, ProviderError> {
+        let destination = message.headers().destination.as_ref().ok_or_else(no_destination)?;
+        check_sendable(destination)?;
+        internal::check(destination)?;
+        self.check_send_cost(message)?;
+        self.destinations.check_declared(destination)?;
+        if self.destinations.has_forward_rules() {
+            self.create_mirrors(connection, message)?;
+        }
+        if !self.is_transient(destination) {
+            self.create_for_send(connection, destination)?;
+        }
+        // The connection pays for a small will until it ends.
+        let charge = match self.clients.account(connection) {
+            Some(account) => Some(account.charge(Resource::Consumers, weight(message.size()) - 1)?),
+            None => None,
+        };
+        let mut message = message.clone();
+        job::set_owner(&mut message, self.schedule_owner(connection));
+        Ok(Will { message, mailbox: 0, delay_millis: milliseconds(delay), due: None, charge })
+    }
+
+    pub(super) fn add_will(&mut self, will: Will) -> u64 {
+        let number = self.mailboxes.next_number();
+        self.write_record(RecordKey::Will(number), Some(will.to_record()));
+        self.mailboxes.insert_will(number, will);
+        number
+    }
+
+    /// Starts the delay of a will whose connection has ended. The delay ends no later than the will's mailbox.
+    pub(super) fn start_will_delay(&mut self, number: u64) {
+        let now = self.context.now();
+        let Some(will) = self.mailboxes.will(number).expected() else { return };
+        if let Some(charge) = &mut will.charge {
+            charge.set(weight(will.message.size()));
+        }
+        let (mailbox, delay_millis) = (will.mailbox, will.delay_millis);
+        let mut due = now;
+        if let Some(mailbox) = self.mailboxes.get_mut(mailbox)
+            && let Some(since) = mailbox.offline_since
+        {
+            due = Timestamp(since.0.saturating_add(delay_millis.min(mailbox.expiry_millis)));
+            if due > now {
+                mailbox.will = Some(number);
+            }
+        }
+        self.set_will_due(number, due.max(now));
+    }
+
+    pub(super) fn set_will_due(&mut self, number: u64, due: Timestamp) {
+        let Some(will) = self.mailboxes.will(number).expected() else { return };
+        if let Some(earlier) = will.due.replace(due) {
+            self.timers.remove(earlier, Timer::Will(number));
+        }
+        self.timers.insert(due, Timer::Will(number));
+    }
+
+    /// Returns whether the will exists and is still waiting for its delay.
+    pub(super) fn is_will_delayed(&mut self, number: u64) -> bool {
+        let now = self.context.now();
+        self.mailboxes.will(number).is_some_and(|will| will.due > Some(now))
+    }
+
+    pub(super) fn cancel_will(&mut self, number: u64) {
+        if let Some(will) = self.mailboxes.will(number).expected()
+            && let Some(due) = will.due
+        {
+            self.timers.remove(due, Timer::Will(number));
+        }
+        self.mailboxes.remove_will(number);
+        self.write_record(RecordKey::Will(number), None);
+    }
+
+    pub(super) fn publish_will(&mut self, number: u64) {
+        let now = self.context.now();
+        let Some(will) = self.mailboxes.will(number).expected() else { return };
+        let mut message = will.message.clone();
+        let Some(target) = message.headers().destination.clone().expected() else { return };
+        self.context.budget().charge(4 * COPY_COST);
+        if let Some(guard) = &self.destinations.config().schedule_guard
+            && job::owner(&message).is_some_and(|owner| !guard.permits(owner, &target))
+        {
+            self.report_discard(&target, DiscardReason::SendFailed);
+            return self.cancel_will(number);
+        }
+        job::set_owner(&mut message, None);
+        let headers = message.headers_mut();
+        if let Some(expiration) = headers.expiration {
+            headers.expiration = Some(now.saturating_add(expiration.since(headers.timestamp)));
+        }
+        headers.timestamp = now;
+        let message = Arc::new(message);
+        if !self.make_space_for_firing(&message, &target, false) {
+            return self.timers.insert(now.saturating_add(RETRY_DELAY), Timer::Will(number));
+        }
+        self.mailboxes.remove_will(number);
+        self.create_transient_topic(&target);
+        match self.route_send(message, NO_CONNECTION) {
+            // Like a dead letter, a will has no sender who could repeat it if the store is full.
+            Some(routed) => self.store_dead_letter(routed, None),
+            None => self.report_discard(&target, DiscardReason::TemporaryDeleted),
+        }
+        // Only a transfer is written after the transfer of the message.
+        if let Some((operation, continuation)) = self.prepare_record(RecordKey::Will(number), None) {
+            self.writes.record_transfer(vec![operation], continuation);
+        }
+    }
+
+    pub(super) fn recover_will(&mut self, number: u64, record: Option<&Message>) {
+        self.mailboxes.reserve_number(number);
+        if let Some(record) = record
+            && let Some(will) = Will::recovered(record).expected()
+        {
+            self.mailboxes.reserve_number(will.mailbox);
+            self.mailboxes.insert_will(number, will);
+        }
+    }
+}

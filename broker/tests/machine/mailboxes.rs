@@ -1,0 +1,359 @@
+//! Mailboxes, wills, and the records that persist them and retained messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use corriere_broker::BrokerConfig;
+use corriere_broker::machine::{ConnectionKey, Input, Machine};
+use corriere_broker::store::{LifetimeStats, Recovered, RecoveredSubscription, StoreOperation, StoredId};
+use corriere_core::message::RETAIN;
+use corriere_core::provider::{
+    AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
+    MailboxFilter, OpenMailbox,
+};
+use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Value};
+
+use crate::harness::{Consumer, Harness, message, non_persistent, sequences, window};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn topic(name: &str) -> Destination {
+    Destination::topic(name).unwrap()
+}
+
+fn command(command: MailboxCommand) -> Command {
+    Command::Acceptor(AcceptorCommand::Mailbox(Box::new(command)))
+}
+
+/// A durable mailbox that expires after a minute.
+fn durable() -> OpenMailbox {
+    OpenMailbox {
+        name: "session".into(),
+        subscription: SubscriptionId(1_000),
+        session: SessionId(1),
+        prefetch: 100,
+        resumes: true,
+        expiry: MINUTE,
+        will: None,
+        will_delay: Duration::ZERO,
+    }
+}
+
+fn with_will(sequence: u64, will_delay: Duration) -> OpenMailbox {
+    OpenMailbox { will: Some(Arc::new(message(&topic("wills"), sequence))), will_delay, ..durable() }
+}
+
+/// Connects and opens a mailbox. Returns its consumer, and its contents if it existed.
+fn open(harness: &mut Harness, client_id: &str, open: OpenMailbox) -> (Consumer, Option<MailboxContents>) {
+    let connection = harness.connect_as(Some(client_id));
+    let consumer = Consumer { connection, session: open.session, subscription: open.subscription };
+    match harness.call(connection, command(MailboxCommand::Open(open))).unwrap() {
+        Confirmation::Resumed(contents) => (consumer, Some(*contents)),
+        _ => (consumer, None),
+    }
+}
+
+fn filter(name: &str) -> MailboxFilter {
+    MailboxFilter { topic: topic(name), group: None, collects_offline: true, options: 7 }
+}
+
+fn bind(harness: &mut Harness, mailbox: Consumer, filter: MailboxFilter) {
+    let bind = MailboxCommand::Bind { filter, replays_retained: true, consumer: None };
+    harness.call_ok(mailbox.connection, command(bind));
+}
+
+fn disconnect(harness: &mut Harness, connection: ConnectionKey) {
+    harness.step(Input::Disconnected { connection });
+    harness.advance(Duration::ZERO);
+}
+
+fn retained(name: &str, sequence: u64) -> Message {
+    let mut message = non_persistent(&topic(name), sequence);
+    *message.body_mut().unwrap() = Body::text("value");
+    message.properties_mut_unchecked().set_unchecked(RETAIN, true.into());
+    message
+}
+
+/// Returns the records that are in the store, oldest first.
+fn records(harness: &Harness) -> Vec<(StoredId, Arc<Message>)> {
+    let mut records = BTreeMap::new();
+    for operation in &harness.operations {
+        match operation {
+            StoreOperation::Append { stored, recipients, message, .. }
+                if recipients[0].destination.name() == "$corriere.records" =>
+            {
+                records.insert(*stored, Arc::clone(message));
+            }
+            StoreOperation::Remove { stored, .. } => drop(records.remove(stored)),
+            _ => {}
+        }
+    }
+    records.into_iter().collect()
+}
+
+/// Returns a broker that has recovered the subscriptions of `before` without their messages, and awaits the records.
+fn crash(before: &Harness) -> Harness {
+    let mut subscriptions = BTreeMap::new();
+    for operation in &before.operations {
+        match operation.clone() {
+            StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
+                let recovered = RecoveredSubscription {
+                    subscription: subscription.clone(),
+                    topic,
+                    no_local,
+                    selector,
+                    shared,
+                    offline_since: None,
+                    totals: LifetimeStats::default(),
+                    last_sequence: 0,
+                    messages: Vec::new(),
+                    pages: Vec::new(),
+                };
+                subscriptions.insert(subscription, recovered);
+            }
+            StoreOperation::RemoveSubscription(name) => drop(subscriptions.remove(&name)),
+            _ => {}
+        }
+    }
+    let subscriptions = subscriptions.into_values().collect();
+    let recovered = Recovered { subscriptions, last_id: StoredId(10_000), ..Recovered::default() };
+    let mut machine = Machine::recovered(BrokerConfig::default(), recovered, false, before.now);
+    machine.await_records();
+    let mut after = Harness::from_machine(machine);
+    after.now = before.now;
+    after
+}
+
+fn restart(before: &Harness) -> Harness {
+    let mut after = crash(before);
+    after.step(Input::RecordsLoaded { records: records(before), is_last: true });
+    after
+}
+
+#[test]
+fn changing_filters_keeps_the_backlog_in_order_and_overlapping_filters_deliver_once() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 1, ..durable() });
+    bind(&mut harness, mailbox, filter("a.>"));
+    bind(&mut harness, mailbox, filter("a.*"));
+    harness.send(sender, message(&topic("a.b"), 1));
+    harness.send(sender, message(&topic("c"), 2));
+    bind(&mut harness, mailbox, filter("c"));
+    harness.send(sender, message(&topic("c"), 3));
+    harness.send(sender, message(&topic("a.b"), 4));
+    harness.call_ok(mailbox.connection, command(MailboxCommand::Unbind { topic: topic("c"), group: None }));
+    harness.send(sender, message(&topic("c"), 5));
+    disconnect(&mut harness, mailbox.connection);
+
+    let (mailbox, contents) = open(&mut harness, "device", durable());
+    assert_eq!(contents.unwrap().filters, [filter("a.*"), filter("a.>")]);
+    let received = harness.received(mailbox);
+    assert_eq!(sequences(&received), [1, 3, 4]);
+    assert_eq!(received[1].message.headers().destination, Some(topic("c")));
+}
+
+#[test]
+fn offline_mailbox_collects_only_persistent_messages_of_collecting_filters() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("a"));
+    bind(&mut harness, mailbox, MailboxFilter { collects_offline: false, ..filter("b") });
+    disconnect(&mut harness, mailbox.connection);
+    harness.send(sender, non_persistent(&topic("a"), 1));
+    harness.send(sender, message(&topic("b"), 2));
+    harness.send(sender, message(&topic("a"), 3));
+
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    harness.send(sender, non_persistent(&topic("a"), 4));
+    assert_eq!(sequences(&harness.received(mailbox)), [3, 4]);
+}
+
+#[test]
+fn expired_or_replaced_mailbox_leaves_nothing_in_the_store() {
+    let mut harness = Harness::new();
+    for client_id in ["expires", "replaced"] {
+        let (mailbox, _) = open(&mut harness, client_id, durable());
+        bind(&mut harness, mailbox, filter("a"));
+        disconnect(&mut harness, mailbox.connection);
+    }
+    let clean = OpenMailbox { resumes: false, expiry: Duration::ZERO, ..durable() };
+    assert_eq!(open(&mut harness, "replaced", clean).1, None);
+    harness.advance(MINUTE - Duration::from_millis(1));
+    assert_eq!(harness.machine.durable_subscriptions().len(), 1);
+    harness.advance(Duration::from_millis(1));
+    assert!(harness.machine.durable_subscriptions().is_empty());
+    assert!(records(&harness).is_empty());
+
+    let sender = harness.connect();
+    let stored = harness.operations.len();
+    harness.send(sender, message(&topic("a"), 1));
+    assert_eq!(harness.operations.len(), stored);
+}
+
+#[test]
+fn state_is_written_atomically_with_a_send_and_with_an_acknowledgement() {
+    let mut harness = Harness::new();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("a"));
+    harness.store_paused = true;
+
+    let mut marked = message(&topic("a"), 1);
+    marked.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
+    let before = harness.operations.len();
+    harness.send(mailbox.connection, marked);
+    assert_eq!((harness.pending_batches.len(), harness.operations.len() - before), (1, 2));
+    harness.complete_batch(Ok(()));
+
+    let put = MailboxCommand::Put { key: 6, value: Some(Bytes::from_static(b"x")), acknowledges: Some(1) };
+    let request = harness.submit(mailbox.connection, command(put));
+    assert_eq!((harness.pending_batches.len(), harness.operations.len() - before), (1, 4));
+    assert_eq!(harness.outcome(request), None);
+    harness.complete_batch(Ok(()));
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+
+    let (_, contents) = open(&mut restart(&harness), "device", durable());
+    let state = vec![(5, Bytes::new()), (6, Bytes::from_static(b"x"))];
+    assert_eq!(contents, Some(MailboxContents { filters: vec![filter("a")], state }));
+}
+
+#[test]
+fn resuming_waits_for_the_sends_of_the_previous_connection() {
+    let mut harness = Harness::new();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    harness.store_paused = true;
+    let mut marked = message(&topic("unheard"), 1);
+    marked.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, Value::Int(5));
+    harness.send(mailbox.connection, marked);
+    harness.step(Input::Disconnected { connection: mailbox.connection });
+
+    let connection = harness.connect_as(Some("device"));
+    let request = harness.submit(connection, command(MailboxCommand::Open(durable())));
+    harness.store_paused = false;
+    harness.step(Input::Tick);
+    let contents = MailboxContents { filters: Vec::new(), state: vec![(5, Bytes::new())] };
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Resumed(Box::new(contents)))));
+}
+
+#[test]
+fn requests_wait_until_the_filters_are_recovered() {
+    let mut harness = Harness::new();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("a"));
+
+    let mut after = crash(&harness);
+    let request = after.submit(ConnectionKey(99), Command::Close);
+    assert_eq!(after.outcome(request), None);
+    after.step(Input::RecordsLoaded { records: records(&harness), is_last: true });
+    assert!(after.outcome(request).is_some());
+    let sender = after.connect();
+    after.send(sender, message(&topic("a"), 1));
+    let (mailbox, _) = open(&mut after, "device", durable());
+    assert_eq!(sequences(&after.received(mailbox)), [1]);
+}
+
+#[test]
+fn will_waits_for_its_delay_and_is_cancelled_by_resuming_or_leaving() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let watcher = harness.consumer(connection, &topic("wills"), window(10));
+    let delay = Duration::from_secs(10);
+
+    let (mailbox, _) = open(&mut harness, "device", with_will(1, delay));
+    disconnect(&mut harness, mailbox.connection);
+    let (mailbox, _) = open(&mut harness, "device", with_will(2, delay));
+    harness.call_ok(mailbox.connection, command(MailboxCommand::Leave { expiry: None, keeps_will: false }));
+    disconnect(&mut harness, mailbox.connection);
+    let (mailbox, _) = open(&mut harness, "device", with_will(3, delay));
+    disconnect(&mut harness, mailbox.connection);
+    harness.advance(delay - Duration::from_millis(1));
+    assert!(harness.received(watcher).is_empty());
+    harness.advance(Duration::from_millis(1));
+    assert_eq!(sequences(&harness.received(watcher)), [3]);
+
+    // The end of the mailbox also ends the delay.
+    let (mailbox, _) = open(&mut harness, "device", with_will(4, 10 * MINUTE));
+    disconnect(&mut harness, mailbox.connection);
+    harness.advance(MINUTE);
+    assert_eq!(sequences(&harness.received(watcher)), [4]);
+    assert!(records(&harness).is_empty());
+}
+
+#[test]
+fn will_of_a_connection_that_a_crash_has_ended_is_published_after_the_restart() {
+    let mut harness = Harness::new();
+    let (watcher, _) = open(&mut harness, "watcher", durable());
+    bind(&mut harness, watcher, filter("wills"));
+    open(&mut harness, "device", OpenMailbox { expiry: Duration::ZERO, ..with_will(1, MINUTE) });
+
+    let mut after = restart(&harness);
+    let (watcher, _) = open(&mut after, "watcher", durable());
+    assert_eq!(sequences(&after.received(watcher)), [1]);
+}
+
+#[test]
+fn group_shares_its_messages_and_ends_with_its_last_member() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    let shared = MailboxFilter { group: Some("workers".into()), ..filter("jobs.*") };
+    let members = ["one", "two"].map(|client_id| {
+        let (mailbox, _) = open(&mut harness, client_id, OpenMailbox { expiry: Duration::ZERO, ..durable() });
+        let subscription = SubscriptionId(1_001);
+        let (filter, consumer) = (shared.clone(), Some((subscription, 1)));
+        let bind = MailboxCommand::Bind { filter, replays_retained: false, consumer };
+        harness.call_ok(mailbox.connection, command(bind));
+        Consumer { subscription, ..mailbox }
+    });
+    harness.send(sender, message(&topic("jobs.a"), 1));
+    harness.send(sender, message(&topic("jobs.b"), 2));
+    for member in members {
+        assert_eq!(harness.received(member).len(), 1);
+        harness.ack(member, 1, 1, AckKind::Individual);
+    }
+    disconnect(&mut harness, members[0].connection);
+    assert_eq!(harness.machine.durable_subscriptions().len(), 1);
+    disconnect(&mut harness, members[1].connection);
+    assert!(harness.machine.durable_subscriptions().is_empty());
+}
+
+#[test]
+fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    harness.store_paused = true;
+    let request = harness.send(sender, retained("state.a", 1));
+    assert_eq!(harness.outcome(request), None);
+    harness.store_paused = false;
+    harness.send(sender, retained("state.b", 2));
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    harness.send(sender, retained("state.a", 3));
+    harness.send(sender, retained("state.c", 4));
+    let mut empty = retained("state.b", 5);
+    empty.clear_body();
+    harness.send(sender, empty);
+    assert_eq!(records(&harness).len(), 2);
+
+    let mut after = restart(&harness);
+    let (mailbox, _) = open(&mut after, "device", durable());
+    bind(&mut after, mailbox, filter("state.*"));
+    assert_eq!(sequences(&after.received(mailbox)), [3, 4]);
+}
+
+#[test]
+fn number_of_topics_that_mailbox_connections_only_publish_to_is_bounded() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    harness.send(mailbox.connection, non_persistent(&topic("watched"), 0));
+    let connection = harness.connect();
+    let watcher = harness.consumer(connection, &topic("watched"), window(10));
+    for n in 1..17_000 {
+        harness.send(mailbox.connection, non_persistent(&topic(&format!("device.{n}")), n));
+    }
+    assert_eq!(harness.machine.destinations().len(), 16_384);
+    harness.send(mailbox.connection, non_persistent(&topic("watched"), 17_000));
+    assert_eq!(sequences(&harness.received(watcher)), [17_000]);
+}
