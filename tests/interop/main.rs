@@ -26,6 +26,7 @@ mod selectors;
 mod soap;
 mod suite;
 mod test_broker;
+mod udp;
 mod web;
 mod xa;
 mod xmpp;

@@ -17,6 +17,7 @@ pub mod model;
 pub mod process;
 pub mod rabbitmq;
 pub mod random;
+pub mod udp_proxy;
 
 // Defined in `rabbitmq` because the benchmarks include that file on its own.
 pub use rabbitmq::free_port;

@@ -40,6 +40,7 @@ fn decoders_do_not_panic_on_mutated_input() {
     run("ajax", corriere_http::fuzz_ajax);
     run("openwire", corriere_openwire::fuzz);
     run("discovery", corriere_discovery::fuzz);
+    run("udp", corriere_openwire::acceptor::fuzz_udp);
     run("stomp", corriere_stomp::fuzz);
     run("websocket", corriere_net::fuzz_websocket);
     run("xmpp", corriere_xmpp::fuzz);

@@ -28,6 +28,7 @@ use corriere_core::{Connection, ConnectionFactory, Consumer, Destination, Messag
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::random::{Random, env_u64};
+use corriere_tests::udp_proxy;
 use futures_util::future::join_all;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -42,7 +43,7 @@ use crate::{MEASUREMENT, MEMORY, MIB};
 const MAX_MEMORY_BYTES: usize = 512 * MIB;
 const PASSWORD: &str = "hunter2";
 const CONFIG: &str = "
-listen = ['auto://127.0.0.1:0?ajax=true&wsn=true', 'xmpp://127.0.0.1:0']
+listen = ['auto://127.0.0.1:0?ajax=true&wsn=true', 'xmpp://127.0.0.1:0', 'udp://127.0.0.1:0']
 users.guest = { password = 'hunter2' }
 users.eve = { password = 'hunter2', groups = ['eve'] }
 users.alice = { password = 'hunter2', groups = ['alice'] }
@@ -74,8 +75,9 @@ struct ProtocolKind {
     new: fn(Identity) -> Box<dyn Protocol>,
 }
 
-const PROTOCOLS: [ProtocolKind; 8] = [
+const PROTOCOLS: [ProtocolKind; 9] = [
     ProtocolKind { name: "openwire", has_temporary_destinations: true, new: openwire::new },
+    ProtocolKind { name: "udp", has_temporary_destinations: true, new: openwire::new },
     ProtocolKind { name: "stomp", has_temporary_destinations: true, new: stomp::new },
     ProtocolKind { name: "websocket", has_temporary_destinations: true, new: stomp::over_websocket },
     ProtocolKind { name: "amqp", has_temporary_destinations: true, new: amqp::new },
@@ -108,7 +110,13 @@ impl Client {
             "xmpp" => app.listen_urls().remove(1),
             _ => app.listen_urls().remove(0),
         };
-        let mut socket = TcpStream::connect(url.split('/').nth(2).unwrap()).await?;
+        let mut address = url.split('/').nth(2).unwrap().to_owned();
+        if kind.name == "udp" {
+            let broker =
+                app.listen_urls().iter().find_map(|url| url.strip_prefix("udp://")?.parse().ok()).unwrap();
+            address = udp_proxy::start(broker, None).await.to_string();
+        }
+        let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let mut protocol = (kind.new)(Identity { user, number: NUMBER.fetch_add(1, Ordering::Relaxed) });
         for (request, expected) in protocol.login() {

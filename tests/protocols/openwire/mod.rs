@@ -26,4 +26,5 @@ mod shutdown;
 mod smoke;
 mod temporary;
 mod transactions;
+mod udp;
 mod unsupported;

@@ -155,7 +155,9 @@ impl Client {
         self.takes_over.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_authenticated(&self) -> bool {
+    /// Returns whether the client has logged in.
+    #[must_use]
+    pub fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
     }
 

@@ -10,6 +10,7 @@
 //! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `oidc` and `ldap`
 //! features add those login methods. The `web` feature adds the code that STOMP, WebSocket and HTTP share. The
 //! `websocket` feature adds `ws://` and `wss://`, which carry every protocol that has [`Protocol::SUBPROTOCOLS`].
+//! The `udp` feature adds listeners for protocols that use datagrams.
 
 mod auto;
 mod bind_error;
@@ -47,6 +48,8 @@ pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
+#[cfg(feature = "udp")]
+pub use listener::datagram::{DatagramLink, Greeting};
 pub use network::{Network, NetworkOptions};
 pub use protocol::{ListenOptions, Protocol, WebSocketMessage};
 pub use protocols::{BrokerContext, Protocols};

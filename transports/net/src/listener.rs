@@ -1,5 +1,9 @@
 //! The listening socket and its accept loop.
 
+#[cfg(feature = "udp")]
+pub(crate) mod datagram;
+
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::bind_error::BindError;
 use crate::client::{Client, shutdown_requested};
 use crate::listen_url::{Encryption, ListenUrl};
-use crate::network::Network;
+use crate::network::{Network, listen_on};
 use crate::protocol::Protocol;
 use crate::stream::Stream;
 
@@ -45,7 +49,7 @@ impl Listener {
         let parsed = ListenUrl::<P>::parse(url)?;
         let encryption = parsed.encryption(&network)?;
         let ListenUrl { url, scheme, target, options } = parsed;
-        let socket = network.bind_url(&url, &target).await?;
+        let socket = network.bind_url(&url, &target, Socket::bind::<P>).await?;
         let local_address = socket.local_addr().map_err(|error| BindError::Io { url, error })?;
         let url = format!("{scheme}://{local_address}");
         ListenUrl::<P>::check_starttls(&url, local_address, &network)?;
@@ -60,7 +64,11 @@ impl Listener {
             maximum_connections: options.maximum_connections,
             stopping: stopping.subscribe(),
         });
-        let accept_task = Mutex::new(Some(tokio::spawn(accept_loop.run(socket, shutdown_timeout))));
+        let accept_task = Mutex::new(Some(match socket {
+            Socket::Tcp(socket) => tokio::spawn(accept_loop.run(socket, shutdown_timeout)),
+            #[cfg(feature = "udp")]
+            Socket::Udp(socket) => tokio::spawn(accept_loop.run_datagrams(socket, shutdown_timeout)),
+        }));
         Ok(Self { url, local_address, stopping, accept_task })
     }
 
@@ -92,6 +100,34 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.stopping.send_replace(true);
+    }
+}
+
+enum Socket {
+    Tcp(TcpListener),
+    #[cfg(feature = "udp")]
+    Udp(tokio::net::UdpSocket),
+}
+
+impl Socket {
+    #[cfg_attr(
+        not(feature = "udp"),
+        allow(clippy::extra_unused_type_parameters, reason = "used only by UDP")
+    )]
+    fn bind<P: Protocol>(address: SocketAddr) -> io::Result<Self> {
+        #[cfg(feature = "udp")]
+        if P::USES_DATAGRAMS {
+            return datagram::bind(address).map(Self::Udp);
+        }
+        listen_on(address).map(Self::Tcp)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        match self {
+            Self::Tcp(socket) => socket.local_addr(),
+            #[cfg(feature = "udp")]
+            Self::Udp(socket) => socket.local_addr(),
+        }
     }
 }
 
@@ -150,19 +186,26 @@ impl<P: Protocol> AcceptLoop<P> {
 
     async fn serve(self: Arc<Self>, socket: TcpStream, address: SocketAddr, _permit: OwnedSemaphorePermit) {
         let Some(stream) = self.encrypt(socket, address).await else { return };
-        let is_tls = !matches!(self.encryption, Encryption::None);
-        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
-        let client = Client::new(self.network.clone(), peer, self.stopping.clone());
+        let client = self.new_client(address);
         #[cfg(feature = "security")]
         let client = client.with_certificate(self.network.client_certificate(&stream));
-        let client = Arc::new(client);
+        self.serve_client(stream, Arc::new(client)).await;
+    }
+
+    fn new_client(&self, address: SocketAddr) -> Client {
+        let is_tls = !matches!(self.encryption, Encryption::None);
+        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
+        Client::new(self.network.clone(), peer, self.stopping.clone())
+    }
+
+    async fn serve_client(&self, stream: Stream, client: Arc<Client>) {
         let mut connection = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
         if let Some(limit) = self.network.authentication_timeout() {
             if timeout(limit, &mut connection).await.is_ok() {
                 return;
             }
             if !client.is_authenticated() {
-                tracing::warn!(peer = %address, "closing connection: not authenticated within {limit:?}");
+                tracing::warn!(peer = %client.address(), "closing connection: not authenticated within {limit:?}");
                 return;
             }
         }

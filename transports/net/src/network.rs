@@ -206,19 +206,24 @@ impl Network {
     /// Fails if the address cannot be bound. A non-loopback address is rejected unless users are configured
     /// or anonymous access is allowed.
     pub async fn bind(&self, address: &str) -> Result<TcpListener, BindError> {
-        self.bind_url(address, address).await
+        self.bind_url(address, address, listen_on).await
     }
 
     /// Resolves `target` and listens on the first address that can be bound. `url` is used only in error
     /// messages.
-    pub(crate) async fn bind_url(&self, url: &str, target: &str) -> Result<TcpListener, BindError> {
+    pub(crate) async fn bind_url<S>(
+        &self,
+        url: &str,
+        target: &str,
+        bind: fn(SocketAddr) -> io::Result<S>,
+    ) -> Result<S, BindError> {
         let io_error = |error| BindError::Io { url: url.to_owned(), error };
         let candidates: Vec<_> = lookup_host(target).await.map_err(io_error)?.collect();
         self.check_exposure(url, &candidates)?;
         let unresolved = io::Error::new(io::ErrorKind::InvalidInput, "host did not resolve to any address");
         let mut result = Err(unresolved);
         for candidate in candidates {
-            result = result.or_else(|_| listen_on(candidate));
+            result = result.or_else(|_| bind(candidate));
         }
         result.map_err(io_error)
     }
@@ -374,7 +379,7 @@ impl Network {
     }
 }
 
-fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Allow rebinding during `TIME_WAIT`. On non-Unix platforms, this option would let two listeners share a
     // port.

@@ -30,6 +30,15 @@ pub trait Protocol: Send + Sync + 'static {
     /// The WebSocket subprotocols that select the protocol on a `ws://` listener, most preferred first. Requires the
     /// `websocket` feature. [`Protocol::serve`] then gets a stream that hides the WebSocket framing. Default: none.
     const SUBPROTOCOLS: &'static [&'static str] = &[];
+    /// Whether the protocol listens on a UDP socket. It must then implement [`Protocol::greet`]. Default: `false`.
+    #[cfg(feature = "udp")]
+    const USES_DATAGRAMS: bool = false;
+
+    /// Answers a datagram from an address that has no connection.
+    #[cfg(feature = "udp")]
+    fn greet(&self, _address: std::net::SocketAddr, _datagram: &[u8]) -> crate::Greeting {
+        crate::Greeting::Ignore
+    }
 
     /// Returns the part of `output` that forms the next WebSocket message. `output` is the unsent rest of a write,
     /// and is never empty. By default, messages are binary and need not end where the protocol's frames do.

@@ -36,6 +36,8 @@ pub struct BrokerContext {
 #[derive(Default)]
 pub struct Protocols {
     factories: Vec<Arc<dyn Factory>>,
+    /// The protocols that use UDP, which neither `auto` nor `ws` can offer.
+    datagram_factories: Vec<Arc<dyn Factory>>,
     /// The schemes that are missing from this build, each with the Cargo feature that provides it.
     disabled: Vec<(&'static str, &'static str)>,
 }
@@ -44,6 +46,11 @@ impl Protocols {
     /// Adds a protocol. Each listener that uses the protocol calls `create` to build its protocol handler,
     /// passing the broker, the bound URL and the parsed URL options.
     pub fn add<P: Protocol>(&mut self, create: fn(BrokerContext, &str, P::Options) -> P) {
+        #[cfg(feature = "udp")]
+        if P::USES_DATAGRAMS {
+            self.datagram_factories.push(Arc::new(TypedFactory(create)));
+            return;
+        }
         self.factories.push(Arc::new(TypedFactory(create)));
     }
 
@@ -100,7 +107,8 @@ impl Protocols {
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
         let url = address.to_owned();
         let Some((scheme, _)) = address.split_once("://") else { return Err(BindError::Address { url }) };
-        let factories = self.enabled(|_| true);
+        let mut factories = self.enabled(|_| true);
+        factories.extend(self.datagram_factories.iter().cloned());
         if let Some(factory) = factories.iter().find(|factory| factory.schemes().contains(&scheme)) {
             return Ok(Selection::Single(Arc::clone(factory)));
         }

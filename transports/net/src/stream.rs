@@ -16,7 +16,7 @@ pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
 /// The write half of a [`Stream`]. Written bytes may stay buffered until the caller flushes them.
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
-/// A TCP connection, with or without TLS and WebSocket framing.
+/// A TCP connection, with or without TLS and WebSocket framing, or the stream of a UDP peer.
 #[derive(Debug)]
 pub struct Stream {
     transport: Transport,
@@ -31,6 +31,8 @@ enum Transport {
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
     #[cfg(feature = "websocket")]
     WebSocket(Box<crate::websocket::Framed>),
+    #[cfg(feature = "udp")]
+    Pipe(tokio::io::DuplexStream),
 }
 
 impl From<TcpStream> for Stream {
@@ -48,6 +50,11 @@ impl Stream {
     #[cfg(feature = "websocket")]
     pub(crate) fn from_websocket(framed: crate::websocket::Framed) -> Self {
         Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
+    }
+
+    #[cfg(feature = "udp")]
+    pub(crate) fn from_pipe(pipe: tokio::io::DuplexStream) -> Self {
+        Self { transport: Transport::Pipe(pipe), unread: Vec::new() }
     }
 
     /// Returns whether the bytes travel in WebSocket messages.
@@ -92,6 +99,8 @@ impl Stream {
             Transport::Tls(stream) => stream.get_ref().0.set_nodelay(no_delay),
             #[cfg(feature = "websocket")]
             Transport::WebSocket(framed) => framed.inner().set_nodelay(no_delay),
+            #[cfg(feature = "udp")]
+            Transport::Pipe(_) => Ok(()),
         }
     }
 
@@ -107,10 +116,12 @@ impl Stream {
             Transport::Tls(_) => self.split_with_lock(),
             #[cfg(feature = "websocket")]
             Transport::WebSocket(_) => self.split_with_lock(),
+            #[cfg(feature = "udp")]
+            Transport::Pipe(_) => self.split_with_lock(),
         }
     }
 
-    #[cfg(any(feature = "tls", feature = "websocket"))]
+    #[cfg(any(feature = "tls", feature = "udp", feature = "websocket"))]
     fn split_with_lock(self) -> (ReadHalf, WriteHalf) {
         let (read, write) = tokio::io::split(self);
         (Box::new(read), Box::new(write))
@@ -123,6 +134,8 @@ impl Stream {
             Transport::Tls(stream) => Pin::new(stream),
             #[cfg(feature = "websocket")]
             Transport::WebSocket(framed) => Pin::new(framed),
+            #[cfg(feature = "udp")]
+            Transport::Pipe(pipe) => Pin::new(pipe),
         }
     }
 }
@@ -149,6 +162,8 @@ impl AsyncRead for Stream {
             }),
             #[cfg(feature = "websocket")]
             Transport::WebSocket(framed) => Pin::new(framed).poll_read(cx, buffer),
+            #[cfg(feature = "udp")]
+            Transport::Pipe(pipe) => Pin::new(pipe).poll_read(cx, buffer),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_net::Protocols;
+use corriere_net::{BrokerContext, Protocols};
 use corriere_openwire::acceptor::{AcceptorOptions, OpenWire};
 use corriere_openwire::negotiation::WireFormatOptions;
 
@@ -44,16 +44,22 @@ fn frozen_master_timeout(table: &EmbeddedBrokerConfig) -> Option<Duration> {
     }
 }
 
+fn openwire(broker: BrokerContext, url: &str, wire_options: WireFormatOptions) -> OpenWire {
+    let options =
+        AcceptorOptions { broker_name: broker.name, network: broker.network, ..AcceptorOptions::default() };
+    OpenWire::new(broker.provider, options, url, wire_options)
+}
+
 pub(super) fn enabled() -> Protocols {
     let mut protocols = Protocols::default();
-    protocols.add(|broker, url, wire_options| {
-        let options = AcceptorOptions {
-            broker_name: broker.name,
-            network: broker.network,
-            ..AcceptorOptions::default()
-        };
-        OpenWire::new(broker.provider, options, url, wire_options)
+    protocols.add(openwire);
+
+    #[cfg(feature = "udp")]
+    protocols.add(|broker, url, options| {
+        corriere_openwire::acceptor::OpenWireUdp::new(openwire(broker, url, options))
     });
+    #[cfg(not(feature = "udp"))]
+    protocols.add_disabled("udp", &["udp"]);
 
     #[cfg(feature = "stomp")]
     protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));

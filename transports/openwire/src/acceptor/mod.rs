@@ -36,6 +36,8 @@ mod reject;
 mod shared;
 mod shutdown;
 mod transactions;
+#[cfg(feature = "udp")]
+mod udp;
 mod unacked;
 mod undeliverable_log;
 mod write_backlog;
@@ -44,3 +46,5 @@ mod writer;
 pub use listener::Acceptor;
 pub use protocol::OpenWire;
 pub use shared::AcceptorOptions;
+#[cfg(feature = "udp")]
+pub use udp::{OpenWireUdp, fuzz_udp};

@@ -17,7 +17,7 @@ use crate::extensions;
 
 /// The OpenWire protocol, for use with [`Protocols`](corriere_net::Protocols).
 #[derive(Debug)]
-pub struct OpenWire(Arc<Shared>);
+pub struct OpenWire(pub(super) Arc<Shared>);
 
 impl OpenWire {
     /// Creates the OpenWire protocol handler for the listener that is bound to `url`.

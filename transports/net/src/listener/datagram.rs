@@ -1,0 +1,147 @@
+//! Serves a protocol over UDP, by presenting each peer address as a byte stream.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, io};
+
+use async_trait::async_trait;
+use socket2::SockRef;
+use tokio::io::DuplexStream;
+use tokio::net::UdpSocket;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::{AcceptLoop, log_if_panicked};
+use crate::client::{Client, shutdown_requested};
+use crate::protocol::Protocol;
+use crate::stream::Stream;
+
+/// The receive buffer that the socket asks for. The operating system may grant less.
+const SOCKET_BUFFER_BYTES: usize = 8 * 1024 * 1024;
+
+/// The capacity of each direction of the pipe between a link and its protocol.
+const PIPE_BYTES: usize = 32 * 1024;
+
+/// How a protocol answers a datagram from an address that has no connection.
+#[derive(Debug)]
+pub enum Greeting {
+    /// The datagram gets no answer.
+    Ignore,
+    /// The listener sends these bytes and remembers nothing. The address may be forged, so the listener does not send
+    /// a reply that is longer than the datagram.
+    Reply(Vec<u8>),
+    /// The peer has proved that it receives datagrams at its address. The listener opens a connection.
+    Accept(Arc<dyn DatagramLink>),
+}
+
+/// Converts between the datagrams of one peer and the byte stream that [`Protocol::serve`] gets.
+#[async_trait]
+pub trait DatagramLink: fmt::Debug + Send + Sync {
+    /// Takes a datagram from the peer. It runs on the task that reads for all peers, so it must be quick.
+    fn receive(&self, datagram: &[u8]);
+
+    /// Moves bytes between the peer and `pipe` until the connection has ended. `client` is `None` if the
+    /// connection is being rejected.
+    async fn relay(&self, socket: &UdpSocket, pipe: DuplexStream, client: Option<&Client>);
+}
+
+pub(super) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = std::net::UdpSocket::bind(address)?;
+    // Best effort: a smaller buffer only loses more datagrams in a burst.
+    let _ = SockRef::from(&socket).set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
+struct Peer {
+    socket: Arc<UdpSocket>,
+    address: SocketAddr,
+    link: Arc<dyn DatagramLink>,
+}
+
+impl<P: Protocol> AcceptLoop<P> {
+    pub(super) async fn run_datagrams(self: Arc<Self>, socket: UdpSocket, shutdown_timeout: Duration) {
+        let (socket, mut stopping) = (Arc::new(socket), self.stopping.clone());
+        let (mut connections, mut rejections) = (JoinSet::<()>::new(), JoinSet::<()>::new());
+        let mut links: HashMap<SocketAddr, Weak<dyn DatagramLink>> = HashMap::new();
+        let mut buffer = vec![0_u8; usize::from(u16::MAX)];
+        // Closing connections still need their datagrams, so the loop continues until this deadline.
+        let mut stop_at: Option<Instant> = None;
+        while stop_at.is_none() || !connections.is_empty() {
+            let received = tokio::select! {
+                biased;
+                () = shutdown_requested(&mut stopping), if stop_at.is_none() => {
+                    stop_at = Some(Instant::now() + shutdown_timeout);
+                    continue;
+                }
+                () = sleep_until(stop_at.unwrap_or_else(Instant::now)), if stop_at.is_some() => break,
+                Some(result) = connections.join_next() => {
+                    log_if_panicked(result);
+                    continue;
+                }
+                Some(result) = rejections.join_next() => {
+                    log_if_panicked(result);
+                    continue;
+                }
+                received = socket.recv_from(&mut buffer) => received,
+            };
+            let (datagram, address) = match received {
+                Ok((length, address)) => (&buffer[..length], address),
+                // Some systems report here that an earlier datagram was undeliverable.
+                Err(error) => {
+                    tracing::debug!(%error, "failed to receive a datagram");
+                    continue;
+                }
+            };
+            if let Some(link) = links.get(&address).and_then(Weak::upgrade) {
+                link.receive(datagram);
+                continue;
+            }
+            match self.protocol.greet(address, datagram) {
+                Greeting::Reply(reply) if reply.len() <= datagram.len() => {
+                    // The peer tries again if the reply is lost.
+                    let _ = socket.send_to(&reply, address).await;
+                }
+                Greeting::Accept(link) if stop_at.is_none() => {
+                    // Pruning only a full table keeps the average cost of a connection constant.
+                    if links.len() == links.capacity() {
+                        links.retain(|_, link| link.strong_count() > 0);
+                    }
+                    links.insert(address, Arc::downgrade(&link));
+                    let peer = Peer { socket: Arc::clone(&socket), address, link };
+                    match self.reserve_connection(connections.len()) {
+                        Ok(permit) => {
+                            connections.spawn(Arc::clone(&self).serve_peer(peer, permit));
+                        }
+                        Err(reason) => {
+                            tracing::warn!(peer = %address, "connection rejected: {reason}");
+                            if let Some(permit) = self.network.reserve_rejection() {
+                                rejections.spawn(Arc::clone(&self).reject_peer(peer, reason, permit));
+                            }
+                        }
+                    }
+                }
+                Greeting::Ignore | Greeting::Reply(_) | Greeting::Accept(_) => {}
+            }
+        }
+        // The tasks share the socket, and its port must be free when the listener has stopped.
+        connections.shutdown().await;
+        rejections.shutdown().await;
+    }
+
+    async fn serve_peer(self: Arc<Self>, peer: Peer, _permit: OwnedSemaphorePermit) {
+        let (near, far) = tokio::io::duplex(PIPE_BYTES);
+        let client = Arc::new(self.new_client(peer.address));
+        let relay = peer.link.relay(&peer.socket, far, Some(&*client));
+        tokio::join!(self.serve_client(Stream::from_pipe(near), Arc::clone(&client)), relay);
+    }
+
+    async fn reject_peer(self: Arc<Self>, peer: Peer, reason: String, _permit: OwnedSemaphorePermit) {
+        let (near, far) = tokio::io::duplex(PIPE_BYTES);
+        let relay = peer.link.relay(&peer.socket, far, None);
+        tokio::join!(Arc::clone(&self.protocol).reject(Stream::from_pipe(near), reason), relay);
+    }
+}
