@@ -11,8 +11,9 @@
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
 //! Acknowledgements, closes, prepares, commits and rollbacks are interrupted too, but later commands must see their
-//! whole effect. Those commands therefore wait for them. See `settlements.rs`. "Remaining risks" in `SECURITY.md` lists
-//! the work that follows neither rule.
+//! whole effect. Those commands therefore wait for them, as they do for a wildcard consumer that searches its queues,
+//! the deletion of a temporary destination and an XA `Recover`. See `settlements.rs`. "Remaining risks" in `SECURITY.md`
+//! lists the work that follows neither rule.
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;
@@ -20,6 +21,9 @@ const STEP_COST: u64 = 2_000_000;
 const ADMISSION_STEP_COST: u64 = STEP_COST / 8;
 /// The most that an operation may cost if it cannot be interrupted.
 pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
+
+/// The most queues that are handled together when a consumer closes or returns messages.
+pub(crate) const MAX_ATOMIC_QUEUES: usize = 1_024;
 
 /// The cost of visiting a subscription or a dispatch lane, without its selector.
 pub(crate) const VISIT_COST: u64 = 16;
@@ -33,6 +37,10 @@ pub(crate) const TIMER_COST: u64 = 500;
 pub(crate) const SETTLE_COST: u64 = 500;
 /// The cost of closing one part of a connection, such as a session, a consumer or a temporary destination.
 pub(crate) const CLOSE_COST: u64 = 4_000;
+/// The cost of attaching a consumer to one of its queues or detaching it, with the dispatch pass that follows.
+pub(crate) const ATTACH_COST: u64 = 1_000;
+/// The cost of comparing the name of a queue with a wildcard.
+pub(crate) const NAME_COST: u64 = 250;
 /// The cost of handling an input that has waited for a settlement.
 pub(crate) const INPUT_COST: u64 = 4_000;
 /// The cost of making and storing a copy of a message.

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::vec::IntoIter;
 
 use corriere_core::provider::{AccessCheck, Ack, Cause, ProviderError, RemotePeer};
-use corriere_core::{ConnectionId, SessionId};
+use corriere_core::{ConnectionId, Destination, SessionId, Xid};
 
 use super::admission::DuplicateKey;
 use super::clients::Progress;
+use super::destinations::QueueSearch;
 use super::errors::Expected;
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::io::Input;
@@ -74,11 +75,38 @@ pub(crate) enum Task {
         numbers: BTreeSet<u64>,
         error: Box<ProviderError>,
     },
+    /// Fails the blocked sends to a temporary destination that has been deleted.
+    FailSendsTo(Destination),
+    /// Attaches a new wildcard consumer to the rest of the existing queues.
+    Attach {
+        key: ConsumerKey,
+        search: QueueSearch,
+    },
+    /// Revokes the message groups of a closed consumer in its queues, starting at the queue `first`.
+    Revoke {
+        key: ConsumerKey,
+        first: QueueKey,
+    },
+    /// Detaches a closed consumer that has settled everything from its queues, and then removes it.
+    Detach(ConsumerKey),
+    /// Keeps the later inputs waiting while some of the queues that the earlier tasks have paused are left to resume.
+    ResumeQueues,
+    ListBranches(Box<BranchListing>),
     Reauthorize(Box<Reauthorization>),
     Close(Box<Closing>),
     RollBack(Box<Rollback>),
     Decide(Box<UnwrittenDecision>),
     Commit(Box<Commit>),
+}
+
+/// An XA `Recover` request that has not visited all branches yet.
+#[derive(Debug)]
+pub(crate) struct BranchListing {
+    pub(crate) request: RequestId,
+    /// The transaction at which the search continues.
+    pub(crate) next: TransactionKey,
+    /// The prepared branches that have been found, in the order in which they were prepared.
+    pub(crate) found: BTreeMap<u64, Xid>,
 }
 
 /// The blocked sends, consumers and browsers of a connection that have not been checked against its new permissions.
@@ -157,9 +185,15 @@ impl Task {
             | Self::Fail { key, .. }
             | Self::Mark { key, .. }
             | Self::Discard { key, .. }
+            | Self::Attach { key, .. }
+            | Self::Revoke { key, .. }
+            | Self::Detach(key)
             | Self::Review(key)
             | Self::Remove(key) => Some(*key),
             Self::Follow(_)
+            | Self::FailSendsTo(_)
+            | Self::ResumeQueues
+            | Self::ListBranches(_)
             | Self::Reauthorize(_)
             | Self::Close(_)
             | Self::CancelSends { .. }
@@ -214,6 +248,9 @@ pub(crate) struct Settlements {
     by_owner: BTreeMap<ConnectionKey, Settlement>,
     /// The number of settlements that have paused each queue.
     pauses: BTreeMap<QueueKey, usize>,
+    /// The consumers that are returning messages, and have too many queues to pause them all in one step. Each of
+    /// their queues is paused when it would next dispatch.
+    returning: BTreeSet<ConsumerKey>,
     /// An `Input::Spilled` that waits for the commits. Their messages are in no transaction or queue, where it could
     /// find them.
     spill_result: Option<Input>,
@@ -291,9 +328,24 @@ impl Settlements {
         self.pauses.contains_key(&queue)
     }
 
-    /// Ends the pauses of `owner`, and returns their queues.
-    pub(crate) fn end_pauses(&mut self, owner: ConnectionKey) -> BTreeSet<QueueKey> {
-        let queues = std::mem::take(&mut self.open(owner).paused);
+    /// Like [`Self::pause`] for all queues of the consumer `key`, while the tasks of its connection last.
+    pub(crate) fn add_returning(&mut self, key: ConsumerKey) {
+        self.returning.insert(key);
+    }
+
+    pub(crate) fn returning(&self) -> &BTreeSet<ConsumerKey> {
+        &self.returning
+    }
+
+    pub(crate) fn has_pauses(&self, owner: ConnectionKey) -> bool {
+        self.by_owner.get(&owner).is_some_and(|it| !it.paused.is_empty())
+    }
+
+    /// Ends up to `count` pauses of `owner`, and returns their queues.
+    pub(crate) fn end_pauses(&mut self, owner: ConnectionKey, count: usize) -> Vec<QueueKey> {
+        self.returning.retain(|key| key.0 != owner);
+        let paused = &mut self.open(owner).paused;
+        let queues: Vec<_> = std::iter::from_fn(|| paused.pop_first()).take(count).collect();
         for queue in &queues {
             if let Some(count @ 2..) = self.pauses.remove(queue).expected() {
                 self.pauses.insert(*queue, count - 1);

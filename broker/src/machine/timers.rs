@@ -20,6 +20,8 @@ pub(crate) enum Timer {
     RetryDeadLetters,
     /// Continues that retry after it yielded to other work.
     ResumeDeadLetters,
+    /// Continues the search for overdue messages in a durable subscription whose replacement has failed.
+    ResumeRestored(QueueKey),
     /// Resumes spilling messages to temporary storage after a failed write.
     RetrySpill,
     /// Frees the next batch of messages from deleted queues.

@@ -484,6 +484,21 @@ impl Transactions {
         self.by_key.get(&(NO_CONNECTION, id.clone())).is_some_and(Transaction::is_in_doubt)
     }
 
+    /// Returns the XA branches from `first` on. A prepared one comes with the number that orders it among the others.
+    pub(crate) fn branches_from(
+        &self,
+        first: TransactionKey,
+    ) -> impl Iterator<Item = (&TransactionKey, Option<u64>)> {
+        let branches = self.by_key.range(first..).take_while(|(key, _)| key.0 == NO_CONNECTION);
+        branches
+            .map(|(key, it)| (key, if let Phase::Prepared(order) = it.phase { Some(order) } else { None }))
+    }
+
+    /// Returns the branches that an operator has completed heuristically.
+    pub(crate) fn heuristic_branches(&self) -> impl Iterator<Item = Xid> {
+        self.heuristics.values().map(|branch| branch.xid.clone())
+    }
+
     /// Returns the prepared XA branches, oldest first, followed by the heuristically completed branches.
     pub(crate) fn in_doubt(&self) -> Vec<BranchStatus> {
         let prepared = self.by_key.iter().filter_map(|((_, id), it)| {

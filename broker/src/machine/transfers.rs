@@ -14,7 +14,7 @@ use corriere_core::{Destination, Message, Timestamp, Value};
 
 use super::cache::RoutedMessage;
 use super::errors::Expected;
-use super::ids::{ConsumerKey, EntryKey, RequestId};
+use super::ids::{ConsumerKey, EntryKey, Position, QueueKey, RequestId};
 use super::queue::Entry;
 use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
@@ -66,6 +66,8 @@ pub(crate) struct Transfers {
     retries: Vec<std::vec::IntoIter<Deferred>>,
     /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
     pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
+    /// Where the search for overdue messages continues in each durable subscription whose replacement has failed.
+    pub(crate) restored: BTreeMap<QueueKey, Position>,
     /// The partial results of admin requests in progress.
     requests: BTreeMap<RequestId, OperationCounts>,
 }

@@ -167,3 +167,21 @@ fn recreating_a_subscription_discards_a_message_that_expired_while_being_stored(
     harness.assert_no_further_writes();
     assert_eq!((harness.stats(&prices()).pending, harness.machine.memory_used()), (0, 0));
 }
+
+#[test]
+fn messages_that_expired_during_a_failed_replacement_are_dead_lettered_in_slices() {
+    const COUNT: u64 = 5_000;
+    let mut harness = Harness::new();
+    harness.create_offline_durable("c", "d");
+    let client = harness.connect_as(Some("c"));
+    (1..=COUNT).for_each(|n| _ = harness.send(client, with_expiration(&prices(), n, NOW.0 + 1_000)));
+    harness.begin_recreate(client, "d");
+    harness.now = NOW.saturating_add(Duration::from_secs(2));
+    harness.step(Input::Tick);
+    harness.finish_postponed();
+    harness.fail_recreate();
+    let moved = harness.stats(&queue("DLQ.topic.prices")).pending;
+    assert!((1..2_000).contains(&moved), "{moved} messages in one step");
+    harness.finish_postponed();
+    assert!(harness.pending(&queue("DLQ.topic.prices")).into_iter().eq(1..=COUNT));
+}

@@ -302,6 +302,38 @@ fn drop_oldest_policy_evicts_nothing_for_a_limit_that_is_gone_while_the_store_re
 }
 
 #[test]
+fn drop_oldest_policy_evicts_nothing_for_the_claim_of_a_send_that_has_timed_out() {
+    let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
+    (1..=7).for_each(|n| _ = send_bytes(&mut harness, &orders, n, 10_000));
+    (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
+    let connection = harness.connect();
+    let claimant = SendMessage {
+        producer: ProducerId(1),
+        message: with_size(non_persistent(&orders, 8), 40_000).into(),
+        transaction: None,
+        timeout: Some(Duration::from_secs(1)),
+    };
+    let claimant = harness.submit(connection, Command::Send(claimant));
+    // Each oversized send has its own lane and claims nothing. Together they make a review take two steps.
+    let oversized = with_size(non_persistent(&orders, 9), 110_000);
+    for _ in 0..300 {
+        let sender = harness.connect();
+        harness.send(sender, oversized.clone());
+    }
+    let fitting = harness.send(connection, with_size(non_persistent(&prices, 3), 10_000));
+    harness.finish_postponed();
+
+    // The claimant times out between the two steps.
+    harness.call_ok(connection, Command::WatchEvents);
+    assert_eq!(harness.wake_at, Some(harness.now), "the review is finished");
+    harness.now = harness.now.saturating_add(Duration::from_secs(1));
+    harness.step(Input::Tick);
+    harness.finish_postponed();
+    assert!(matches!(harness.outcome(claimant), Some(Err(ProviderError::MemoryFull { .. }))));
+    assert_eq!((harness.pending(&prices), harness.outcome(fitting)), (vec![1, 2, 3], DONE));
+}
+
+#[test]
 fn drop_oldest_policy_does_not_evict_messages_prefetched_by_another_subscriber() {
     let (mut harness, prices) = (dropping_prices(), Destination::topic("prices").unwrap());
     let connection = harness.connect();

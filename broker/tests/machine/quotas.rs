@@ -248,6 +248,19 @@ fn wildcard_consumer_is_closed_when_queues_that_nobody_pays_for_take_it_over_its
 }
 
 #[test]
+fn wildcard_consumer_fails_to_open_if_a_later_step_finds_more_queues_than_its_quota_allows() {
+    let (mut harness, eve) = start(Resource::Consumers, 300);
+    harness.checks_counters = false;
+    let other = harness.connect();
+    (1..=3_000).for_each(|n| _ = harness.send(other, non_persistent(&queue(&format!("q{n}")), n)));
+    let open = harness.submit(EVE, open_consumer(1, ">", |it| it.credit = window(100)));
+    assert_eq!(harness.outcome(open), None);
+    harness.finish_postponed();
+    assert!(matches!(harness.outcome(open), Some(Err(ProviderError::QuotaExceeded { .. }))));
+    assert_eq!((eve.used(Resource::Consumers), harness.stats(&queue(">")).in_flight), (0, 0));
+}
+
+#[test]
 fn queues_of_a_wildcard_consumer_group_are_charged_to_its_consumer() {
     let (mut harness, eve) = start(Resource::Destinations, 1);
     let group = |number| open_consumer(number, "Consumer.g.VirtualTopic.>", |_| ());

@@ -11,7 +11,7 @@ use corriere_core::provider::{
     AcceptorCommand, AccessCheck, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit,
     ProviderError, SendMessage,
 };
-use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, TransactionId, Xid};
+use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
 
 use super::harness::*;
 
@@ -457,4 +457,105 @@ fn full_store_moves_the_blocked_sends_of_one_producer_in_slices_and_in_order() {
     harness.step(Input::StoreSpaceAvailable);
     harness.finish_postponed();
     assert_eq!(sequences(&harness.received(consumer)), [2]);
+}
+
+/// More queues than one step can attach, serve or resume.
+const QUEUES: u64 = 6_000;
+
+/// Submits `command` and ticks until no work is postponed. Checks that this takes several steps, that none of them
+/// schedules many queues, and that the command succeeds.
+#[track_caller]
+fn call_in_slices(harness: &mut Harness, connection: ConnectionKey, command: Command) {
+    let mut passes = harness.machine.dispatch_passes();
+    let request = harness.submit(connection, command);
+    assert_eq!(harness.outcome(request), None, "one step did everything");
+    for _ in 0..100 {
+        let previous = std::mem::replace(&mut passes, harness.machine.dispatch_passes());
+        assert!(passes - previous <= MAX_PER_STEP, "{} queues in one step", passes - previous);
+        harness.step(Input::Tick);
+    }
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
+fn wildcard_consumer_of_many_queues_opens_receives_and_closes_in_slices() {
+    for closes_connection in [false, true] {
+        let mut harness = Harness::new();
+        harness.checks_counters = false;
+        let (connection, other) = (harness.connect(), harness.connect());
+        let numbered = |n: u64| queue(&format!("w.{n}"));
+        (1..=QUEUES).for_each(|n| _ = harness.send(other, non_persistent(&numbered(n), n)));
+        let (session, subscription) = (SessionId(1), SubscriptionId(1_000));
+        let open = subscribe(session, subscription, &queue("w.>"), Credit::Explicit);
+        call_in_slices(&mut harness, connection, Command::OpenSubscription(Box::new(open)));
+
+        let wildcard = Consumer { connection, session, subscription };
+        harness.grant(wildcard, u32::MAX);
+        let first = harness.received(wildcard).len() as u64;
+        assert!(first <= MAX_PER_STEP, "{first} queues in one step");
+        call_in_slices(&mut harness, connection, Command::Drain { subscription });
+        assert_eq!(first + harness.received(wildcard).len() as u64, QUEUES);
+
+        // The later message must not overtake the one that the wildcard consumer returns last.
+        let successor = harness.consumer(other, &numbered(QUEUES), Credit::Explicit);
+        harness.send(other, non_persistent(&numbered(QUEUES), QUEUES + 1));
+        let close = if closes_connection {
+            Command::Close
+        } else {
+            Command::CloseSubscription { subscription, last_delivered: 0 }
+        };
+        let close = harness.submit(connection, close);
+        if closes_connection {
+            harness.step(Input::Tick);
+        }
+        let in_flight = harness.stats(&queue("w.>")).in_flight;
+        assert!((QUEUES - MAX_PER_STEP..QUEUES).contains(&in_flight), "{in_flight} messages are left");
+        harness.grant(successor, 2);
+        assert!(harness.received(successor).is_empty());
+        // Each queue is visited again to revoke its groups, to detach the consumer and to resume it.
+        assert!(harness.finish_postponed() >= 6, "one step visited most queues");
+        assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+        assert_eq!(sequences(&harness.received(successor)), [QUEUES, QUEUES + 1]);
+        for n in [1, QUEUES - 1] {
+            harness.call_ok(other, Command::DeleteDestination { destination: numbered(n) });
+        }
+    }
+}
+
+#[test]
+fn deleting_a_temporary_queue_fails_its_blocked_sends_in_slices_and_admits_none() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1, ..BrokerConfig::default() });
+    let (owner, other) = (harness.connect(), harness.connect());
+    let destination = harness.temporary_queue(owner);
+    harness.send(other, non_persistent(&destination, 0));
+    let sends: Vec<_> = (1..=COUNT).map(|n| harness.send(other, non_persistent(&destination, n))).collect();
+    let delete = harness.submit(owner, Command::DeleteTemporary { destination: destination.clone() });
+    assert!(sends.iter().filter(|it| harness.outcome(**it).is_some()).count() as u64 <= MAX_PER_STEP);
+    let create = harness.submit(owner, Command::CreateTemporary { destination: destination.clone() });
+    harness.finish_postponed();
+    assert_eq!(harness.outcome(delete), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.outcome(create), Some(&Ok(Confirmation::Created(destination.clone()))));
+    for send in sends {
+        assert!(matches!(harness.outcome(send), Some(Err(ProviderError::InvalidDestination { .. }))));
+    }
+    assert!(harness.pending(&destination).is_empty());
+}
+
+#[test]
+fn recover_visits_many_branches_in_slices_and_lists_the_prepared_ones_oldest_first() {
+    let xid = |n: u64| Xid { format: 1, global: n.to_be_bytes().to_vec().into(), branch: "b".into() };
+    let branch = |n: u64| TransactionId::Xa(xid(n));
+    let mut harness = Harness::new();
+    let (connection, manager) = (harness.connect(), harness.connect());
+    (1..=COUNT).for_each(|n| harness.call_ok(connection, Command::Begin { transaction: branch(n) }));
+    // The second step begins at branch 4,001.
+    let prepared = [COUNT, 1, 4_001, 4_000];
+    for n in prepared {
+        harness.call_ok(connection, send(message(&queue("q"), n), Some(branch(n))));
+        harness.call_ok(connection, Command::End { transaction: branch(n) });
+        assert!(harness.call(connection, Command::Prepare { transaction: branch(n) }).is_ok());
+    }
+    let recover = harness.submit(manager, Command::Recover);
+    assert!(harness.finish_postponed() >= 2, "one step visited most branches");
+    assert_eq!(harness.outcome(recover), Some(&Ok(Confirmation::Recovered(prepared.map(xid).into()))));
 }

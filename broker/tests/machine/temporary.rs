@@ -419,3 +419,37 @@ fn temporary_queue_is_deleted_without_waiting_for_a_pending_commit() {
         assert!(matches!(harness.outcome(commit), Some(Err(ProviderError::RolledBack { .. }))));
     }
 }
+
+#[test]
+fn temporary_destination_has_no_more_subscriptions_or_browsers_than_one_step_can_end() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let owner = harness.connect();
+    let (replies, topic) = (harness.temporary_queue(owner), temporary(DestinationKind::Topic, owner, 5_000));
+    assert!(harness.call(owner, Command::CreateTemporary { destination: topic.clone() }).is_ok());
+    let browse = |number: u64| Command::Browse {
+        subscription: SubscriptionId(number),
+        session: SessionId(1),
+        destination: replies.clone(),
+        selector: None,
+    };
+    // A browser of an empty queue would end at once.
+    harness.send(owner, non_persistent(&replies, 1));
+    let mut last = None;
+    for number in 10_001..=11_024 {
+        harness.call_ok(owner, open(&topic, number));
+        last = Some(harness.browser(owner, &replies));
+    }
+    assert_invalid(&harness.call(owner, open(&topic, 20_000)), &topic, "at most 1024 subscriptions");
+    assert_invalid(&harness.call(owner, browse(20_001)), &replies, "at most 1024 open browsers");
+
+    harness.call_ok(
+        owner,
+        Command::CloseSubscription { subscription: SubscriptionId(10_001), last_delivered: 0 },
+    );
+    harness.call_ok(owner, open(&topic, 20_000));
+    harness.close(last.unwrap(), 0);
+    harness.browser(owner, &replies);
+    harness.call_ok(owner, Command::DeleteTemporary { destination: replies.clone() });
+    assert_eq!(harness.browse_ends.len(), 1_024);
+}

@@ -179,10 +179,6 @@ impl BlockedSends {
         self.by_destination.iter().map(|(destination, numbers)| (destination, numbers.len()))
     }
 
-    pub(super) fn for_destination(&self, destination: &Destination) -> impl Iterator<Item = u64> {
-        self.by_destination.get(destination).into_iter().flatten().copied()
-    }
-
     pub(super) fn for_connection(&self, connection: ConnectionKey) -> impl DoubleEndedIterator<Item = u64> {
         let producers = (connection, ProducerId(0))..=(connection, ProducerId(u64::MAX));
         self.by_producer.range(producers).flat_map(|(_, producer)| producer.iter().copied())

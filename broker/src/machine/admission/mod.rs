@@ -13,7 +13,7 @@ mod dedup;
 mod duplicate_ids;
 mod held_inputs;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,16 +54,20 @@ pub(crate) struct Shortage {
     pub(crate) next: u64,
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
-    /// Whether a blocked send has first claim on broker-wide memory as it is freed. While this flag is set,
-    /// newer sends can use only reserved memory.
-    pub(crate) is_memory_claimed: bool,
+    /// The arrival number and size of each blocked send that has first claim on broker-wide memory as it is freed.
+    /// Newer sends can use only reserved memory.
+    pub(crate) claims: BTreeMap<u64, u64>,
     /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
-    /// holds the send's arrival sequence number, the limit that blocked the send, and whether an older send had
-    /// claimed the memory.
-    pub(crate) sends: VecDeque<(u64, Limit, bool)>,
+    /// holds the send's arrival sequence number and the limit that blocked the send.
+    pub(crate) sends: VecDeque<(u64, Limit)>,
 }
 
 impl Shortage {
+    /// Returns the size of the oldest send that has claimed the memory, if it arrived before the send `number`.
+    pub(crate) fn claim_before(&self, number: u64) -> Option<u64> {
+        self.claims.range(..number).next().map(|(_, size)| *size)
+    }
+
     /// Begins or continues a review. Returns `false` if the last one is still valid with `used` bytes of memory.
     pub(crate) fn begin_review(&mut self, used: u64) -> bool {
         self.is_stale |= self.used != used;
@@ -194,7 +198,17 @@ impl Admission {
         self.for_store.oldest_number(request.producer_key()).is_some_and(|oldest| oldest < request.number)
     }
 
+    /// Returns whether an earlier send of the same producer is blocked.
+    pub(crate) fn follows_waiter(&self, request: &SendRequest) -> bool {
+        self.follows_store_waiter(request)
+            || self
+                .for_memory
+                .oldest_number(request.producer_key())
+                .is_some_and(|oldest| oldest < request.number)
+    }
+
     pub(crate) fn remove(&mut self, number: u64) -> Option<BlockedSend> {
+        self.shortage.claims.remove(&number);
         let removed = self.for_memory.remove(number).or_else(|| self.for_store.remove(number));
         self.on_waiters_removed();
         removed
@@ -217,10 +231,10 @@ impl Admission {
         waits_for_store.or_else(|| self.for_memory.for_connection(connection).next_back())
     }
 
-    /// Returns the sends to a temporary destination that are blocked. Each send is identified by its number
-    /// in order of arrival.
-    pub(crate) fn blocked_to(&self, temporary: &Destination) -> BTreeSet<u64> {
-        self.for_memory.for_destination(temporary).chain(self.for_store.for_destination(temporary)).collect()
+    /// Returns the arrival number of the oldest blocked send to a temporary destination.
+    pub(crate) fn oldest_send_to(&self, temporary: &Destination) -> Option<u64> {
+        let queues = [&self.for_memory, &self.for_store].into_iter();
+        queues.filter_map(|queue| Some(queue.oldest_to(temporary)?.request.number)).min()
     }
 
     pub(crate) fn store_full_reason(&self) -> Option<&str> {

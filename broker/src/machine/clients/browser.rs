@@ -28,6 +28,8 @@ pub(crate) struct Browser {
     pub(super) session: SessionId,
     pub(super) credit: ExplicitCredit,
     selector: Option<Selector>,
+    /// The queue on which the browser was opened, if it existed.
+    pub(super) opened_on: Option<QueueKey>,
     /// The queue being browsed and the position in it. `None` once the browser has reached the end.
     cursor: Option<(QueueKey, BrowseCursor)>,
     /// Paged-out messages that have been requested from the store but not yet delivered. Each body is `None`
@@ -59,7 +61,18 @@ impl Browser {
     ) -> Self {
         let cursor = queue.map(|queue| (queue.key(), queue.backlog().cursor()));
         let credit = ExplicitCredit::default();
-        Self { id, session, credit, selector, cursor, read_ahead: VecDeque::new(), last_number: 0, _charge }
+        let opened_on = queue.map(Queue::key);
+        Self {
+            id,
+            session,
+            credit,
+            selector,
+            opened_on,
+            cursor,
+            read_ahead: VecDeque::new(),
+            last_number: 0,
+            _charge,
+        }
     }
 
     /// Returns the queue being browsed, or `None` once the browser has reached the end of the queue.

@@ -242,6 +242,29 @@ impl Consumer {
         self.sources.keys().copied()
     }
 
+    /// Returns the first of the consumer's queues whose key is at least `first`.
+    pub(crate) fn next_queue(&self, first: QueueKey) -> Option<QueueKey> {
+        self.sources.range(first..).next().map(|(key, _)| *key)
+    }
+
+    pub(crate) fn queue_count(&self) -> usize {
+        self.sources.len()
+    }
+
+    /// Forgets one of the queues of a finished consumer. The caller must take the consumer out of that queue.
+    pub(crate) fn pop_queue(&mut self) -> Option<QueueKey> {
+        let (key, _) = self.sources.pop_first()?;
+        if let Some(waiting) = &mut self.waiting {
+            waiting.remove(&key);
+        }
+        Some(key)
+    }
+
+    /// Returns whether the consumer is closed and has no unsettled deliveries or reserved messages.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.is_closed && !self.has_unacked() && self.reserved.is_empty()
+    }
+
     pub(crate) fn receives_from(&self, queue: QueueKey) -> bool {
         self.sources.contains_key(&queue)
     }
@@ -599,7 +622,7 @@ impl Consumer {
         self.unacked.contains_key(number)
     }
 
-    pub(super) fn has_unacked(&self) -> bool {
+    pub(crate) fn has_unacked(&self) -> bool {
         !self.unacked.is_empty()
     }
 

@@ -5,7 +5,6 @@ mod consumer;
 mod credit;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
@@ -33,6 +32,8 @@ pub(crate) struct Clients {
     producers: BTreeMap<ProducerKey, SessionId>,
     consumers: LinkedHashMap<ConsumerKey, Consumer>,
     browsers: BTreeMap<ConsumerKey, Browser>,
+    /// The queue on which each browser was opened, so that a deleted queue finds its own.
+    browsed: BTreeSet<(QueueKey, ConsumerKey)>,
     /// Requests whose replies are deferred until the available messages have been dispatched, keyed by
     /// consumer or browser. These are requests to subscribe, to change the prefetch or to drain credit.
     awaiting_dispatch: BTreeMap<ConsumerKey, Vec<RequestId>>,
@@ -231,6 +232,12 @@ impl Clients {
         self.sessions.get(&(key, id)).map_or(0, |session| session.producers.len() + session.consumers.len())
     }
 
+    /// Returns the number of queues of each of a session's consumers, added up.
+    pub(crate) fn session_queues(&self, key: ConnectionKey, id: SessionId) -> usize {
+        let ids = self.sessions.get(&(key, id)).into_iter().flat_map(|session| &session.consumers);
+        ids.filter_map(|id| self.consumer((key, *id))).map(Consumer::queue_count).sum()
+    }
+
     /// Removes one of a session's producers.
     pub(crate) fn pop_producer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ProducerKey> {
         let (producer, _) = self.sessions.get_mut(&(key, id))?.producers.pop_first()?;
@@ -255,7 +262,7 @@ impl Clients {
             self.producers.remove(&(key, producer));
         }
         let consumers = session.consumers.into_iter().map(|consumer| (key, consumer));
-        consumers.filter(|consumer| self.browsers.remove(consumer).is_none()).collect()
+        consumers.filter(|consumer| !self.close_browser(*consumer)).collect()
     }
 
     pub(crate) fn has_producer(&self, key: ProducerKey) -> bool {
@@ -331,7 +338,7 @@ impl Clients {
     /// Removes a consumer if it is closed and has no unsettled deliveries or reserved messages.
     pub(crate) fn remove_if_finished(&mut self, key: ConsumerKey) -> Option<Consumer> {
         let consumer = self.consumer(key).expected()?;
-        if !consumer.is_closed() || consumer.has_unacked() || consumer.first_reserved().is_some() {
+        if !consumer.is_finished() {
             return None;
         }
         self.leave_session(key, consumer.session);
@@ -347,6 +354,9 @@ impl Clients {
 
     pub(crate) fn add_browser(&mut self, key: ConsumerKey, browser: Browser) -> Result<(), ProviderError> {
         self.session(key.0, browser.session)?.consumers.insert(key.1);
+        if let Some(queue) = browser.opened_on {
+            self.browsed.insert((queue, key));
+        }
         self.browsers.insert(key, browser);
         Ok(())
     }
@@ -359,10 +369,10 @@ impl Clients {
         self.browsers.get_mut(&key)
     }
 
-    /// Returns the active browsers that a connection has open on `queue`.
-    pub(crate) fn browsers_of(&self, key: ConnectionKey, queue: QueueKey) -> Vec<ConsumerKey> {
-        let browsers = self.browsers.range(keys_of(key));
-        browsers.filter(|(_, browser)| browser.queue() == Some(queue)).map(|(key, _)| *key).collect()
+    /// Returns the browsers that are open on `queue`, including those that have reached its end.
+    pub(crate) fn browsers_of(&self, queue: QueueKey) -> impl Iterator<Item = ConsumerKey> {
+        let range = self.browsed.range((queue, (ConnectionKey(0), SubscriptionId(0)))..);
+        range.take_while(move |(browsed, _)| *browsed == queue).map(|(_, key)| *key)
     }
 
     /// Returns the queue of a browser that has not reached the end.
@@ -372,7 +382,12 @@ impl Clients {
 
     /// Closes a browser. Returns `false` if `key` is not a browser.
     pub(crate) fn close_browser(&mut self, key: ConsumerKey) -> bool {
-        self.browsers.remove(&key).map(|browser| self.leave_session(key, browser.session)).is_some()
+        let Some(browser) = self.browsers.remove(&key) else { return false };
+        if let Some(queue) = browser.opened_on {
+            self.browsed.remove(&(queue, key));
+        }
+        self.leave_session(key, browser.session);
+        true
     }
 
     pub(crate) fn grant_credit(&mut self, key: ConsumerKey, amount: u32) -> Result<(), ProviderError> {
@@ -402,8 +417,9 @@ impl Clients {
     }
 
     /// Removes and returns the deferred requests that are ready for a reply (see `confirm_after_dispatch`). A
-    /// request is ready once its consumer or browser is no longer waiting for messages to load. A drain request
-    /// also waits while `is_filling` tells that published messages may still reach the consumer's queue.
+    /// request is ready once its consumer or browser is no longer waiting for messages to load, and all of its queues
+    /// have had their turn. A drain request also waits while `is_filling` tells that published messages may still
+    /// reach the consumer's queue.
     ///
     /// Completing a drain request also revokes the consumer's unused credit.
     pub(crate) fn take_dispatched<'a>(
@@ -417,10 +433,11 @@ impl Clients {
         }
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
             Some(consumer) => {
+                let may_fill = |it: &Queue| {
+                    consumer.is_waiting_for_load(it, now) || (consumer.is_draining() && is_filling(it))
+                };
                 consumer.can_receive()
-                    && consumer.queues().filter_map(&queue).any(|it| {
-                        consumer.is_waiting_for_load(it, now) || (consumer.is_draining() && is_filling(it))
-                    })
+                    && (consumer.can_serve_waiting() || consumer.queues().filter_map(&queue).any(may_fill))
             }
             None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
         };
@@ -467,8 +484,4 @@ impl Clients {
         let take = |key| Some((key, std::mem::take(&mut self.connections.get_mut(&key)?.deliveries)));
         self.with_deliveries.drain(..).filter_map(take).collect()
     }
-}
-
-fn keys_of(connection: ConnectionKey) -> RangeInclusive<ConsumerKey> {
-    (connection, SubscriptionId(0))..=(connection, SubscriptionId(u64::MAX))
 }

@@ -15,6 +15,6 @@ mod topic;
 pub(crate) use durable::DurableSubscriptions;
 pub(crate) use publications::{Publication, Publications};
 pub(crate) use reaper::Reaper;
-pub(crate) use registry::Destinations;
+pub(crate) use registry::{Destinations, QueueSearch};
 pub(crate) use renames::Swap;
 pub(crate) use retained::RetainedMessages;

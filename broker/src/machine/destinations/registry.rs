@@ -16,7 +16,7 @@ use super::topic::{Filter, Topic};
 use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::machine::budget::{COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, WorkBudget};
+use crate::machine::budget::{ATTACH_COST, COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, NAME_COST, WorkBudget};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
@@ -24,6 +24,14 @@ use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
 use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
+
+/// Where the search for the queues of a wildcard consumer continues. The default is the beginning.
+#[derive(Debug, Default)]
+pub(crate) struct QueueSearch {
+    /// The index of a member of the consumer's destination.
+    member: usize,
+    name: Arc<str>,
+}
 
 /// All queues and topics.
 ///
@@ -190,18 +198,59 @@ impl Destinations {
                 keys.extend(self.find_queue(&member).map(Queue::key));
                 continue;
             }
-            // `a.>` also matches `a`, so the prefix does not include the dot.
-            let prefix = member.name().split(['*', '>']).next().unwrap_or_default().trim_end_matches('.');
-            let names = self.sorted_queue_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-            for name in names.take_while(|name| name.starts_with(prefix)) {
-                if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
-                    && self.queue(key).is_some_and(|queue| member.includes(queue.destination()))
-                {
+            keys.extend(self.candidates(&member, "").filter_map(|(_, key)| key));
+        }
+        keys
+    }
+
+    /// Like [`Self::matching_queues`], but begins at `start`, and charges `budget` for attaching a consumer to the
+    /// queues. If it runs out, also returns where to continue.
+    pub(crate) fn search_queues(
+        &self,
+        pattern: &Destination,
+        start: &QueueSearch,
+        budget: &mut WorkBudget,
+    ) -> (BTreeSet<QueueKey>, Option<QueueSearch>) {
+        let mut keys = BTreeSet::new();
+        for (index, member) in pattern.members().enumerate().skip(start.member) {
+            if member.is_physical() {
+                keys.extend(self.find_queue(&member).map(Queue::key));
+                continue;
+            }
+            let first = if index == start.member { &*start.name } else { "" };
+            for (name, key) in self.candidates(&member, first) {
+                if budget.is_spent_for_settlement() {
+                    return (keys, Some(QueueSearch { member: index, name: Arc::clone(name) }));
+                }
+                budget.charge_settlement(NAME_COST);
+                if let Some(key) = key {
+                    budget.charge_settlement(ATTACH_COST);
                     keys.insert(key);
                 }
             }
         }
-        keys
+        (keys, None)
+    }
+
+    /// Returns the queue names from `first` on that share the prefix of `wildcard`, each with its queue if it matches.
+    fn candidates<'a>(
+        &'a self,
+        wildcard: &'a Destination,
+        first: &'a str,
+    ) -> impl Iterator<Item = (&'a Arc<str>, Option<QueueKey>)> {
+        // `a.>` also matches `a`, so the prefix does not include the dot.
+        let prefix = wildcard.name().split(['*', '>']).next().unwrap_or_default().trim_end_matches('.');
+        let bounds = (Bound::Included(std::cmp::max(prefix, first)), Bound::Unbounded);
+        let names = self.sorted_queue_names.range::<str, _>(bounds);
+        names.take_while(move |name| name.starts_with(prefix)).map(move |name| {
+            if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
+                && self.queue(key).is_some_and(|queue| wildcard.includes(queue.destination()))
+            {
+                (name, Some(key))
+            } else {
+                (name, None)
+            }
+        })
     }
 
     /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or composite. Returns

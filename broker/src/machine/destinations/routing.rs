@@ -241,8 +241,8 @@ impl Destinations {
         queues.map(Target::Queue).chain(self.find(destination))
     }
 
-    /// Returns the queues that a new queue consumer receives from, creating any that are named without
-    /// wildcards. Also registers a wildcard consumer, so that it is attached to future matching queues.
+    /// Returns the queues that a new queue consumer names without wildcards, and creates them if necessary.
+    /// Also registers a wildcard consumer, so that it is attached to future matching queues.
     pub(crate) fn bind_consumer(
         &mut self,
         key: ConsumerKey,
@@ -250,9 +250,8 @@ impl Destinations {
     ) -> BTreeSet<QueueKey> {
         let mut queues = BTreeSet::new();
         for member in destination.members() {
-            match self.find_or_create(&member) {
-                Some(Target::Queue(queue)) => _ = queues.insert(queue),
-                _ => queues.extend(self.matching_queues(&member)),
+            if let Some(Target::Queue(queue)) = self.find_or_create(&member) {
+                queues.insert(queue);
             }
         }
         for (pattern, binding) in consumer_bindings(self.config(), key, destination) {

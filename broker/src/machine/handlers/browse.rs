@@ -29,6 +29,7 @@ impl Machine {
         }
         if destination.is_temporary() {
             self.owned_temporary(key.0, destination)?;
+            self.check_temporary_browsers(destination)?;
         }
         let charge =
             self.clients.charge(key.0, Resource::Consumers, footprint::of_selector(selector.as_ref()))?;

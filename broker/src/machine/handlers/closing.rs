@@ -14,14 +14,15 @@ use crate::machine::settlements::{Closing, Scope, Task};
 use crate::machine::state::Machine;
 
 /// The most sessions, producers, consumers, transactions, blocked sends and temporary destinations that are closed in
-/// the step of the request.
+/// the step of the request. The consumers can have as many queues together.
 const MAX_PARTS: usize = 1_024;
 
 impl Machine {
     /// Closes `scope`, in later steps if it is large.
     pub(super) fn close(&mut self, connection: ConnectionKey, scope: Scope, cause: Cause) {
         let closing = Closing { connection, scope, cause };
-        if self.count_parts(connection, scope) > MAX_PARTS {
+        if self.count_parts(connection, scope) > MAX_PARTS || self.count_queues(connection, scope) > MAX_PARTS
+        {
             self.postpone_task(connection, Task::Close(Box::new(closing)));
         } else {
             self.finish_closing(&closing);
@@ -39,6 +40,16 @@ impl Machine {
             + self.transactions.branches_of(connection).take(MAX_PARTS + 1).count()
             + self.admission.sends_from(connection).take(MAX_PARTS + 1).count()
             + self.destinations.temporaries_of(connection).take(MAX_PARTS + 1).count()
+    }
+
+    fn count_queues(&self, connection: ConnectionKey, scope: Scope) -> usize {
+        if let Scope::Session(session) = scope {
+            return self.clients.session_queues(connection, session);
+        }
+        self.clients
+            .sessions_of(connection)
+            .map(|session| self.clients.session_queues(connection, session))
+            .sum()
     }
 
     /// Closes parts until the budget is spent. Returns `true` if the whole scope is closed.
@@ -136,14 +147,12 @@ impl Machine {
 
     fn abort_closing_consumer(&mut self, closing: &Closing, key: ConsumerKey) {
         let Some(consumer) = self.clients.consumer(key).expected() else { return };
-        for queue in consumer.queues() {
-            self.context.budget().charge_settlement(MESSAGE_COST);
-            // The returned messages must not go to the consumers that are closed next.
-            if consumer.unacked_count() > 0 {
-                self.settlements.pause(closing.connection, queue);
-            }
+        let is_open = !consumer.is_closed();
+        // The returned messages must not go to the consumers that are closed next.
+        if consumer.has_unacked() {
+            self.pause_queues_of(key);
         }
-        if matches!(closing.scope, Scope::Evicted) && !consumer.is_closed() {
+        if matches!(closing.scope, Scope::Evicted) && is_open {
             self.flag_possibly_delivered(key);
         }
         self.abort_consumer(key, &closing.cause);

@@ -6,7 +6,7 @@ use corriere_core::{Destination, DiscardReason, SessionId};
 
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
-use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
+use crate::machine::budget::{ATTACH_COST, MAX_ATOMIC_QUEUES, MESSAGE_COST, SETTLE_COST};
 use crate::machine::clients::Consumer;
 use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::footprint;
@@ -64,6 +64,12 @@ impl Machine {
         self.start_task(key.0, Task::Unreserve(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         self.destinations.unbind_consumer(key, consumer.destination());
+        if consumer.queue_count() > MAX_ATOMIC_QUEUES {
+            self.schedule_consumer(key);
+            self.start_task(key.0, Task::Recall { key, after: 0, last: u64::MAX });
+            return self.postpone_task(key.0, Task::Revoke { key, first: QueueKey(0) });
+        }
+        self.context.budget().charge_settlement(cost_of_further_queues(consumer));
         let mut closed = None;
         for queue_key in consumer.queues() {
             if let Some(queue) = self.destinations.suspend(queue_key) {
@@ -88,6 +94,21 @@ impl Machine {
         if let Some((queue, cursor)) = closed {
             self.start_task(key.0, Task::Discard { key, queue, cursor });
         }
+    }
+
+    /// Revokes the message groups of a closed wildcard consumer, from the queue `first` on. If the budget is spent
+    /// first, returns where to continue.
+    pub(super) fn continue_revoking(&mut self, key: ConsumerKey, mut first: QueueKey) -> Option<QueueKey> {
+        while !self.context.budget().is_spent_for_settlement() {
+            let next = self.clients.consumer(key).expected()?.next_queue(first)?;
+            self.context.budget().charge_settlement(ATTACH_COST);
+            if let Some(queue) = self.destinations.queue_mut(next) {
+                queue.revoke_groups(key);
+                self.context.schedule_queue(queue);
+            }
+            first = QueueKey(next.0 + 1);
+        }
+        Some(first)
     }
 
     /// Discards the waiting messages of a closed subscription by moving its consumer's deliveries to a new backlog.
@@ -177,18 +198,44 @@ impl Machine {
 
     /// Removes a consumer if it is closed and has no unsettled deliveries.
     pub(super) fn remove_consumer_if_finished(&mut self, key: ConsumerKey) {
+        if self
+            .clients
+            .consumer(key)
+            .is_some_and(|it| it.is_finished() && it.queue_count() > MAX_ATOMIC_QUEUES)
+        {
+            return self.postpone_task(key.0, Task::Detach(key));
+        }
         let Some(consumer) = self.clients.remove_if_finished(key) else { return };
+        self.context.budget().charge_settlement(cost_of_further_queues(&consumer));
         self.attempts.release(&consumer, &self.destinations);
-        for queue_key in consumer.queues() {
-            let Some(queue) = self.destinations.queue_mut(queue_key) else { continue };
-            if queue.dispatcher_mut().remove(key) {
-                self.context.schedule_queue(queue);
-            }
-            queue.shrink_if_empty();
-            // The count still includes `consumer`.
-            if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
-                self.delete_queue(queue_key, DiscardReason::SubscriberClosed);
-            }
+        for queue in consumer.queues() {
+            self.leave_queue(key, queue);
+        }
+    }
+
+    /// Detaches a finished wildcard consumer from its queues and removes it. Returns `false` if the budget is spent
+    /// first.
+    pub(super) fn continue_detaching(&mut self, key: ConsumerKey) -> bool {
+        while !self.context.budget().is_spent_for_settlement() {
+            let Some(queue) = self.clients.consumer_mut(key).expected().and_then(Consumer::pop_queue) else {
+                self.remove_consumer_if_finished(key);
+                return true;
+            };
+            self.context.budget().charge_settlement(ATTACH_COST);
+            self.leave_queue(key, queue);
+        }
+        false
+    }
+
+    fn leave_queue(&mut self, key: ConsumerKey, queue_key: QueueKey) {
+        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
+        if queue.dispatcher_mut().remove(key) {
+            self.context.schedule_queue(queue);
+        }
+        queue.shrink_if_empty();
+        // The count still includes the consumer, because a subscriber has one queue and never detaches from it early.
+        if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
+            self.delete_queue(queue_key, DiscardReason::SubscriberClosed);
         }
     }
 
@@ -244,4 +291,9 @@ impl Machine {
         self.advise_connection(connection, false);
         self.clients.disconnect(connection);
     }
+}
+
+/// Returns the cost of visiting a consumer's queues. The cost of closing any consumer includes the first one.
+fn cost_of_further_queues(consumer: &Consumer) -> u64 {
+    ATTACH_COST * consumer.queue_count().saturating_sub(1) as u64
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
-use crate::machine::budget::{COPY_COST, TIMER_COST};
+use crate::machine::budget::{COPY_COST, MESSAGE_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, RequestId, Target};
+use crate::machine::ids::{EntryKey, NO_CONNECTION, Position, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -269,11 +269,28 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.forget_store_sequence();
         self.context.schedule_queue(queue);
-        let (backlog, now) = (queue.backlog(), self.context.now());
-        let entries = backlog.iter().map(|(position, it)| (key.at(position), it.message().is_expired(now)));
-        for (at, is_expired) in entries.collect::<Vec<_>>() {
-            if !self.resume_dead_letter(at) && is_expired {
-                self.on_expiry(at);
+        self.transfers.restored.insert(key, Position::MIN);
+        self.resume_restored(key);
+    }
+
+    /// Continues [`Self::resume_queue`] until the step's budget is spent.
+    pub(super) fn resume_restored(&mut self, key: QueueKey) {
+        let Some(mut from) = self.transfers.restored.remove(&key) else { return };
+        while let Some((position, entry)) =
+            self.destinations.backlog(key).and_then(|it| it.next_resident(from))
+        {
+            if self.context.budget().is_spent() {
+                self.transfers.restored.insert(key, position);
+                return self.timers.postpone(Timer::ResumeRestored(key));
+            }
+            from = position.successor();
+            let is_expired = entry.message().is_expired(self.context.now());
+            let header_size = entry.body().map_or(0, |it| it.header_size());
+            self.context.budget().charge(MESSAGE_COST);
+            if self.resume_dead_letter(key.at(position)) {
+                self.context.budget().charge(TIMER_COST + COPY_COST + header_size as u64);
+            } else if is_expired {
+                self.on_expiry(key.at(position));
             }
         }
     }

@@ -8,7 +8,7 @@
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
-use crate::machine::budget::MESSAGE_COST;
+use crate::machine::budget::{ATTACH_COST, MESSAGE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::Queue;
@@ -75,7 +75,11 @@ impl Machine {
     /// this queue leaves some of the consumer's credit unused.
     fn give_turn(&mut self, key: ConsumerKey) {
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        if self.context.budget().is_spent() && consumer.can_serve_waiting() {
+            return self.timers.postpone(Timer::ResumeConsumer(key));
+        }
         if let Some(queue) = consumer.serve_waiting(&mut self.destinations) {
+            self.context.budget().charge(ATTACH_COST);
             self.context.schedule_queue(queue);
         }
         if consumer.can_serve_waiting() {
@@ -100,8 +104,7 @@ impl Machine {
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
             return true;
         }
-        // The end of the pause schedules the queue again.
-        let is_paused = self.settlements.is_paused(queue_key);
+        let is_paused = self.check_paused(queue_key);
         let mut is_complete = true;
         while !is_paused && let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
             if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
@@ -164,7 +167,9 @@ impl Machine {
             && entry.is_due(self.context.now())
             && !entry.awaits_expiry(self.context.now())
         {
-            if (has_dispatched && self.context.budget().is_spent()) || self.settlements.is_paused(queue.key())
+            if (has_dispatched && self.context.budget().is_spent())
+                || self.settlements.is_paused(queue.key())
+                || self.settlements.returning().contains(&key)
             {
                 self.timers.postpone(Timer::ResumeConsumer(key));
                 break;

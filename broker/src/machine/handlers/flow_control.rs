@@ -53,7 +53,7 @@ impl Machine {
         {
             return true;
         }
-        let is_memory_claimed = self.admission.shortage().is_memory_claimed;
+        let is_memory_claimed = self.admission.shortage().claim_before(request.number).is_some();
         self.reached_limit(&demand, is_memory_claimed).is_some_and(|limit| !self.evict_for(&demand, limit))
     }
 
@@ -156,7 +156,7 @@ impl Machine {
                 return None;
             }
             self.context.budget().charge_admission(ADMISSION_COST);
-            let is_memory_claimed = self.admission.shortage().is_memory_claimed;
+            let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
             let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
                 // An older send that is leaving the store's wait queue goes first.
                 if self.admission.next_store_waiter().is_some_and(|older| older < number) {
@@ -167,10 +167,12 @@ impl Machine {
             };
             let shortage = self.admission.shortage();
             if limit == Limit::BrokerMemory {
-                shortage.is_memory_claimed |= claims_memory;
+                if claims_memory {
+                    shortage.claims.insert(number, demand.size);
+                }
                 shortage.bytes_needed = shortage.bytes_needed.max(Some(demand.size));
             }
-            shortage.sends.push_back((number, limit, is_memory_claimed));
+            shortage.sends.push_back((number, limit));
             shortage.next = number + 1;
         }
         // The next review waits for a later step, so that the findings of this one are acted on first.
@@ -181,7 +183,7 @@ impl Machine {
     }
 
     pub(super) fn admit(&mut self, blocked: BlockedSend) {
-        if self.reject_if_given_up(&blocked) {
+        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
             return;
         }
         let transaction = self.unblock(&blocked);
@@ -205,6 +207,19 @@ impl Machine {
         let Some(key) = self.given_up_by(blocked) else { return false };
         self.unblock(blocked);
         self.confirm(blocked.request.id, Err(rolled_back(&key, "it ended while the send was blocked")));
+        true
+    }
+
+    /// Fails a send whose temporary destination has been deleted, if [`Self::fail_sends_to`] has not reached it yet.
+    fn reject_if_deleted(&mut self, blocked: &BlockedSend) -> bool {
+        let Err(error) = self.destinations.temporaries().check_exists(Some(&blocked.demand.destination))
+        else {
+            return false;
+        };
+        self.confirm(blocked.request.id, Err(error));
+        if let Some(transaction) = self.unblock(blocked) {
+            self.advance_transaction(&transaction);
+        }
         true
     }
 
@@ -247,7 +262,7 @@ impl Machine {
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
         self.context.budget().charge_admission(ADMISSION_COST);
-        if self.reject_if_given_up(&blocked) {
+        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
             return;
         }
         self.unblock(&blocked);

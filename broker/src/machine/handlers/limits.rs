@@ -259,17 +259,25 @@ impl Machine {
     ///
     /// Returns `true` if the caller should try again to admit the blocked sends.
     pub(super) fn apply_full_policies(&mut self) -> bool {
-        while let Some((number, limit, is_memory_claimed)) = self.admission.shortage().sends.pop_front() {
+        while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
             // While a review is interrupted, its findings outlive the sends that are cancelled.
             let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
             // Nothing may be dropped for a send that will not be admitted.
             if self.given_up_by(blocked).is_some() {
                 continue;
             }
+            // Sends that return from the store's wait queue can be older, and must not be overtaken.
+            if self.admission.follows_waiter(&blocked.request) {
+                self.admission.recheck();
+                continue;
+            }
             let whole = blocked.demand.clone();
             let demand = self.deciding_demand(&whole);
             let policy = self.due_policy(&demand, limit);
             // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
+            // Nor to the claim of a send that now fits, and that the next review admits.
+            let claim = self.admission.shortage().claim_before(number);
+            let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
             if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
                 && (self.timers.is_postponed(Timer::ResumeAdmission)
                     || self.timers.is_postponed(Timer::ResumeStoreSpace))

@@ -180,18 +180,19 @@ impl Machine {
     }
 
     /// Returns the charge for a new consumer. Also creates and charges the destinations that the consumer names.
+    /// `matches` is the number of existing destinations that it is known to receive from.
     pub(super) fn charge_consumer(
         &mut self,
         connection: ConnectionKey,
         subscribe: &Subscribe,
+        matches: usize,
     ) -> Result<Option<(Charge, usize)>, ProviderError> {
         let Some(account) = self.clients.account(connection) else { return Ok(None) };
         let destination = &subscribe.destination;
         if has_consumer_group(self.destinations.config(), destination) {
             account.check(Resource::Destinations, 0)?;
         }
-        let bytes = footprint::of_subscription(subscribe)
-            + self.destinations.find_all(destination).count() * MATCH_BYTES;
+        let bytes = footprint::of_subscription(subscribe) + matches * MATCH_BYTES;
         let charge = account.charge(Resource::Consumers, weight(bytes))?;
         // A subscription to a composite topic does not create its members.
         if destination.is_physical() || !destination.is_topic() {
@@ -220,6 +221,14 @@ impl Machine {
                 self.attach(key, queue);
             }
         }
+    }
+
+    /// Charges a new wildcard consumer for `count` more of the queues that existed when it opened.
+    pub(super) fn charge_matches(&mut self, key: ConsumerKey, count: usize) -> Result<(), ProviderError> {
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
+        let Some((charge, bytes)) = &mut consumer.charge else { return Ok(()) };
+        *bytes += count * MATCH_BYTES;
+        charge.grow(weight(*bytes) - charge.amount())
     }
 
     fn try_charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> Result<(), ProviderError> {

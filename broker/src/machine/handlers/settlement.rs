@@ -3,9 +3,9 @@
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
-use crate::machine::budget::{INPUT_COST, SETTLE_COST};
+use crate::machine::budget::{ATTACH_COST, INPUT_COST, MAX_ATOMIC_QUEUES, SETTLE_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, RequestId};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
 use crate::machine::io::Input;
 use crate::machine::settlements::{ClientNames, STORE, Task};
 use crate::machine::state::Machine;
@@ -42,12 +42,8 @@ impl Machine {
 
     /// Pauses the queues to which `task` will return messages.
     fn pause_queues(&mut self, owner: ConnectionKey, task: &Task) {
-        if let Task::Recall { key, .. } | Task::Unreserve(key) | Task::Fail { key, .. } = task
-            && let Some(consumer) = self.clients.consumer(*key).expected()
-        {
-            for queue in consumer.queues() {
-                self.settlements.pause(owner, queue);
-            }
+        if let Task::Recall { key, .. } | Task::Unreserve(key) | Task::Fail { key, .. } = task {
+            self.pause_queues_of(*key);
         } else if let Task::RollBack(rollback) = task
             && let Some(next) = rollback.acks.as_slice().first()
         {
@@ -56,6 +52,31 @@ impl Machine {
                 self.settlements.pause(owner, *queue);
             }
         }
+    }
+
+    /// Pauses the queues of a consumer until the tasks of its connection are done.
+    pub(super) fn pause_queues_of(&mut self, key: ConsumerKey) {
+        let Some(consumer) = self.clients.consumer(key).expected() else { return };
+        if consumer.queue_count() <= MAX_ATOMIC_QUEUES {
+            for queue in consumer.queues() {
+                self.settlements.pause(key.0, queue);
+            }
+        } else if consumer.has_unacked() || consumer.first_reserved().is_some() {
+            self.settlements.add_returning(key);
+        }
+    }
+
+    /// Returns whether `queue` must not dispatch. If so, the end of the pause schedules it again.
+    pub(super) fn check_paused(&mut self, queue: QueueKey) -> bool {
+        if self.settlements.is_paused(queue) {
+            return true;
+        }
+        let mut returning = self.settlements.returning().iter().copied();
+        let found =
+            returning.find(|key| self.clients.consumer(*key).is_some_and(|it| it.receives_from(queue)));
+        let Some((owner, _)) = found else { return false };
+        self.settlements.pause(owner, queue);
+        true
     }
 
     /// Returns what is left of `task` when the budget is spent.
@@ -91,6 +112,21 @@ impl Machine {
                 Some(Task::Discard { key, queue, cursor })
             }
             Task::CancelSends { numbers, error } => self.cancel_sends(numbers, *error),
+            Task::FailSendsTo(destination) => self.fail_sends_to(destination),
+            Task::Attach { key, search } => {
+                let search = self.continue_attaching(key, &search)?;
+                Some(Task::Attach { key, search })
+            }
+            Task::Revoke { key, first } => {
+                let first = self.continue_revoking(key, first)?;
+                Some(Task::Revoke { key, first })
+            }
+            Task::Detach(key) => (!self.continue_detaching(key)).then_some(Task::Detach(key)),
+            // `finish_tasks` does the work.
+            Task::ResumeQueues => None,
+            Task::ListBranches(listing) => {
+                self.continue_listing(*listing).map(Box::new).map(Task::ListBranches)
+            }
             Task::Reauthorize(mut rest) => {
                 if self.continue_reauthorizing(&mut rest) {
                     None
@@ -228,8 +264,12 @@ impl Machine {
     }
 
     fn finish_tasks(&mut self, owner: ConnectionKey) {
-        for queue in self.settlements.end_pauses(owner) {
+        for queue in self.settlements.end_pauses(owner, MAX_ATOMIC_QUEUES) {
+            self.context.budget().charge_settlement(ATTACH_COST);
             self.schedule_queue(queue);
+        }
+        if self.settlements.has_pauses(owner) {
+            return self.settlements.open(owner).tasks.push_back(Task::ResumeQueues);
         }
         let settlement = self.settlements.open(owner);
         let error = settlement.error.take();

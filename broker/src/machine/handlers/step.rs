@@ -166,6 +166,7 @@ impl Machine {
             Timer::Redelivery(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
             Timer::ResumeDeadLetters => self.resume_dead_letters(),
+            Timer::ResumeRestored(queue) => self.resume_restored(queue),
             Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
             Timer::ResumeConsumer(key) => self.context.schedule_consumer(key),
             Timer::ResumeRelease(key) => self.release_delivered(key, 0),
@@ -309,8 +310,8 @@ impl Machine {
                 self.request_rollback(connection, &transaction, cause.as_ref())?;
             }
             Command::Recover => {
-                let branches = self.transactions.in_doubt().into_iter().map(|branch| branch.xid);
-                return Ok(Reply::Now(Confirmation::Recovered(branches.collect())));
+                self.list_branches(connection, request);
+                return Ok(Reply::Deferred);
             }
             Command::Forget { transaction } => self.transactions.forget(&transaction)?,
             // The client implements the acknowledge mode.

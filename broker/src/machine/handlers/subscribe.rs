@@ -12,9 +12,11 @@ use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
+use crate::machine::destinations::QueueSearch;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
+use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::store::{StoreOperation, SubscriptionName};
 
@@ -22,7 +24,8 @@ const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selecto
 
 impl Machine {
     /// Opens a consumer. The reply to `request` is deferred until the messages that are already available
-    /// have been dispatched to the new consumer.
+    /// have been dispatched to the new consumer. A wildcard that needs several steps to find its queues is confirmed
+    /// once it has found them.
     pub(super) fn open_consumer(
         &mut self,
         connection: ConnectionKey,
@@ -35,6 +38,7 @@ impl Machine {
         self.destinations.check_declared(destination)?;
         if destination.is_temporary() {
             self.owned_temporary(connection, destination)?;
+            self.check_temporary_subscriptions(destination)?;
         }
         self.clients.check_session(connection, subscribe.session)?;
         let durable_name = match &subscribe.kind {
@@ -42,7 +46,13 @@ impl Machine {
             SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
-        let charge = self.charge_consumer(connection, subscribe)?;
+        let (matched, rest) = if destination.is_topic() {
+            (BTreeSet::new(), None)
+        } else {
+            self.destinations.search_queues(destination, &QueueSearch::default(), self.context.budget())
+        };
+        let matches = matched.len().max(usize::from(self.destinations.find(destination).is_some()));
+        let charge = self.charge_consumer(connection, subscribe, matches)?;
         let queues = match durable_name {
             Some(name) => {
                 self.check_not_being_renamed(&name)?;
@@ -50,13 +60,17 @@ impl Machine {
                 BTreeSet::from([self.activate_durable(key, request, subscribe, name)?])
             }
             None if destination.is_topic() => BTreeSet::from([self.join_non_durable(connection, subscribe)?]),
-            None => self.destinations.bind_consumer(key, destination),
+            None => &self.destinations.bind_consumer(key, destination) | &matched,
         };
         self.clients.add_consumer(Consumer::new(key, subscribe, charge))?;
         for queue in queues {
             self.attach(key, queue);
         }
-        if !subscribe.kind.is_durable() {
+        if let Some(search) = rest {
+            self.postpone_task(connection, Task::Attach { key, search });
+            let mark = self.writes.mark();
+            self.confirm_when_settled(connection, request, mark);
+        } else if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
                 self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
             } else {
@@ -65,6 +79,32 @@ impl Machine {
         }
         self.apply_default_prefetch(key);
         Ok(())
+    }
+
+    /// Attaches a new wildcard consumer to more of the existing queues. If the budget is spent first, returns where to
+    /// continue. If the queues exceed its quota, closes the consumer and fails its request.
+    pub(super) fn continue_attaching(
+        &mut self,
+        key: ConsumerKey,
+        search: &QueueSearch,
+    ) -> Option<QueueSearch> {
+        let consumer = self.clients.consumer(key).expected()?;
+        if consumer.is_closed() {
+            return None;
+        }
+        let (mut queues, rest) =
+            self.destinations.search_queues(consumer.destination(), search, self.context.budget());
+        queues.retain(|queue| !consumer.receives_from(*queue));
+        if let Err(error) = self.charge_matches(key, queues.len()) {
+            self.abort_consumer(key, &Cause::failure(error.to_string()));
+            self.settlements.open(key.0).error = Some(error);
+            return None;
+        }
+        for queue in queues {
+            self.attach(key, queue);
+        }
+        self.schedule_consumer(key);
+        rest
     }
 
     /// Attaches the consumer `key` to `queue`, and schedules dispatch if necessary.

@@ -12,14 +12,19 @@ use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
 
 use crate::internal;
+use crate::machine::budget::{ADMISSION_COST, ATTACH_COST};
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
+use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::store::StoreOperation;
 
 /// How often the broker tries to delete scheduled messages that a transaction or a store write refers to.
 const DELETION_RETRY_MILLIS: u64 = 1_000;
+/// The most subscriptions of a temporary topic, and the most browsers of a temporary queue. One step ends them all when
+/// the destination is deleted. Only its owner's connection can open them.
+const MAX_READERS: usize = 1_024;
 
 impl Machine {
     pub(super) fn create_temporary(
@@ -71,25 +76,68 @@ impl Machine {
     /// blocked sends to the destination fail.
     pub(super) fn remove_temporary(&mut self, owner: ConnectionKey, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
+            self.context.budget().charge_settlement(ATTACH_COST);
             self.delete_queue(queue, DiscardReason::TemporaryDeleted);
-            // The search must not be repeated for each subscription of a topic, which cannot be browsed anyway.
-            if !destination.is_topic() {
-                for key in self.clients.browsers_of(owner, queue) {
-                    self.poll_browser(key);
-                }
+            for key in self.clients.browsers_of(queue).collect::<Vec<_>>() {
+                self.context.budget().charge_settlement(ATTACH_COST);
+                self.poll_browser(key);
             }
         }
         self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
-        for number in self.admission.blocked_to(destination) {
-            if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(destination)) {
-                self.advance_transaction(&transaction);
-            }
+        if let Some(rest) = self.fail_sends_to(destination.clone()) {
+            self.postpone_task(owner, rest);
         }
         if let Ok(jobs) = internal::job_queue(destination)
             && let Some(Target::Queue(jobs)) = self.destinations.find(&jobs)
         {
             self.schedule_queue(jobs);
         }
+    }
+
+    /// Fails the blocked sends to a deleted temporary destination. Returns the task that continues if the budget is
+    /// spent.
+    pub(super) fn fail_sends_to(&mut self, destination: Destination) -> Option<Task> {
+        // Another connection with the owner's id can have created the destination again.
+        while self.destinations.find(&destination).is_none()
+            && let Some(number) = self.admission.oldest_send_to(&destination)
+        {
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(Task::FailSendsTo(destination));
+            }
+            self.context.budget().charge_settlement(ADMISSION_COST);
+            if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(&destination)) {
+                self.advance_transaction(&transaction);
+            }
+        }
+        None
+    }
+
+    /// Fails if a temporary topic cannot have another subscription.
+    pub(super) fn check_temporary_subscriptions(
+        &self,
+        destination: &Destination,
+    ) -> Result<(), ProviderError> {
+        if let Some(topic @ Target::Topic(_)) = self.destinations.find(destination)
+            && self.destinations.queue_count(topic) >= MAX_READERS as u64
+        {
+            let reason = format!(
+                "a temporary topic can have at most {MAX_READERS} subscriptions; close some, or use a regular topic"
+            );
+            return Err(invalid_destination(destination, reason));
+        }
+        Ok(())
+    }
+
+    /// Fails if a temporary queue cannot have another browser.
+    pub(super) fn check_temporary_browsers(&self, destination: &Destination) -> Result<(), ProviderError> {
+        if let Some(Target::Queue(queue)) = self.destinations.find(destination)
+            && self.clients.browsers_of(queue).count() >= MAX_READERS
+        {
+            let reason =
+                format!("a temporary queue can have at most {MAX_READERS} open browsers; close some");
+            return Err(invalid_destination(destination, reason));
+        }
+        Ok(())
     }
 
     /// Deletes the job queue `key`, whose temporary destination has been deleted or has not survived a restart.

@@ -3,7 +3,7 @@
 //! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
 //! only one small record.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
@@ -16,7 +16,7 @@ use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
-use crate::machine::settlements::{Commit, Rollback, STORE, Task, UnwrittenDecision};
+use crate::machine::settlements::{BranchListing, Commit, Rollback, STORE, Task, UnwrittenDecision};
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
@@ -231,6 +231,31 @@ impl Machine {
         self.transactions.check_rollback(connection, id)?;
         self.abort_transaction(connection, &transaction_key(connection, id), cause);
         Ok(())
+    }
+
+    /// Answers an XA `Recover` request with the prepared branches, oldest first, and then the heuristically completed
+    /// ones. The answer includes every branch that stays prepared until it is sent.
+    pub(super) fn list_branches(&mut self, connection: ConnectionKey, request: RequestId) {
+        let listing =
+            BranchListing { request, next: (NO_CONNECTION, TransactionId::Local(0)), found: BTreeMap::new() };
+        self.start_task(connection, Task::ListBranches(Box::new(listing)));
+    }
+
+    /// Returns what is left of `listing` when the budget is spent.
+    pub(super) fn continue_listing(&mut self, listing: BranchListing) -> Option<BranchListing> {
+        let BranchListing { request, next, mut found } = listing;
+        for (key, order) in self.transactions.branches_from(next) {
+            if self.context.budget().is_spent_for_settlement() {
+                return Some(BranchListing { request, next: key.clone(), found });
+            }
+            self.context.budget().charge_settlement(SETTLE_COST);
+            if let (TransactionId::Xa(xid), Some(order)) = (&key.1, order) {
+                found.insert(order, xid.clone());
+            }
+        }
+        let branches = found.into_values().chain(self.transactions.heuristic_branches()).collect();
+        self.confirm(request, Ok(Confirmation::Recovered(branches)));
+        None
     }
 
     /// Applies an operator's decision about an in-doubt XA branch.

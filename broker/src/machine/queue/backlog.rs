@@ -206,6 +206,11 @@ impl Backlog {
         self.entries.iter()
     }
 
+    /// Returns the first entry in memory at or after `from`.
+    pub(crate) fn next_resident(&self, from: Position) -> Option<(Position, &Entry)> {
+        self.entries.iter_from(from).next()
+    }
+
     pub(crate) fn first_ready(&self) -> Option<Position> {
         self.next_ready(Position::MIN)
     }
