@@ -72,7 +72,7 @@ async fn routing_tables_configure_the_broker(app: TestApp) {
         [broker.virtual_topics]
         mirrors = { topic = "mirror.>", prefix = "Sub.*." }
     "#;
-    let app = app.config(config).listeners(tap::DEFS).start().await;
+    let app = app.config(config).listeners([tap::DEF]).start().await;
     let template = app.application().template().unwrap();
     for size in [1, 2] {
         template.to("orders").property("size", size).convert_and_send(&size).await.unwrap();
