@@ -8,7 +8,7 @@ pub mod model {
         EXPORT_VERSION, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo, MemberInfo,
         MessageData, MessageFilter, MessageState, MoveRequest, OperationResult, Overview, QuotaInfo, Rates,
         ReceiveRequest, ReceiveResponse, Record, SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary,
-        Sample, ScheduleInfo, SendRequest, SendResponse, Stall, StallReason, SubscriptionDefinition,
+        Sample, ScheduleInfo, SendRequest, SendResponse, Stall, StallReason, Storage, SubscriptionDefinition,
         SubscriptionInfo, TransactionInfo, TypedValue,
     };
 }

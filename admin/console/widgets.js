@@ -11,6 +11,11 @@ export const STALL_LABELS = {
   redelivery_delay: "Redelivery delay",
   unmatched_selector: "Unmatched selector",
   flow_control: "Flow control",
+  paused: "Paused",
+  blocked_group: "Blocked group",
+  open_transaction: "Open transaction",
+  prepared_branch: "Prepared branch",
+  unacknowledged: "Unacknowledged",
 };
 
 export const link = (label, ...segments) => h("a", { href: `#/${path(...segments)}` }, label);

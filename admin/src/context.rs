@@ -19,6 +19,7 @@ use crate::address::AdminAddress;
 use crate::application::{ManagedApplication, ManagedSaga};
 use crate::audit::AuditDetails;
 use crate::connection::CallerConnection;
+use crate::disk::DiskGauge;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
@@ -35,6 +36,7 @@ pub(crate) struct Context {
     pub(crate) application: Option<Arc<dyn ManagedApplication>>,
     pub(crate) started: Instant,
     pub(crate) history: Mutex<History>,
+    pub(crate) disk: DiskGauge,
     pub(crate) leases: Leases,
     pub(crate) turns: Turns,
 }

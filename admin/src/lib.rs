@@ -22,6 +22,7 @@ mod body;
 mod connection;
 mod console;
 mod context;
+mod disk;
 mod error;
 mod extract;
 mod guard;

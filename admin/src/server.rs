@@ -23,6 +23,7 @@ use tokio::time::MissedTickBehavior;
 use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
 use crate::context::Context;
+use crate::disk::DiskGauge;
 use crate::error::StartError;
 use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
@@ -85,6 +86,7 @@ impl AdminServer {
             application,
             started: Instant::now(),
             history: Mutex::default(),
+            disk: DiskGauge::default(),
             leases: Leases::default(),
             turns: Turns::new(),
         };

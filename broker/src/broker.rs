@@ -79,14 +79,18 @@ impl Broker {
     /// Clients keep running during the call, so two destinations may be described at slightly different times.
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
-        let (mut status, blocked) = self.0.query(|machine| (machine.summary(), machine.blocked_sends()));
+        let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
+        (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
+        let mut probes = Vec::new();
         for chunk in self.destinations().chunks(DESTINATIONS_PER_QUERY) {
             let now = self.0.now();
             self.0.query(|machine| {
-                let describe = |destination| machine.destination_status(destination, &blocked, now);
+                let describe = |destination| machine.destination_status(destination, &holds, now);
                 status.destinations.extend(chunk.iter().filter_map(describe));
+                probes.extend(chunk.iter().flat_map(|destination| machine.age_probes(destination)));
             });
         }
+        self.0.probe_ages(probes);
         status
     }
 
@@ -94,7 +98,8 @@ impl Broker {
     #[must_use]
     pub fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
         let now = self.0.now();
-        self.0.query(|machine| machine.destination_status(destination, &machine.blocked_sends(), now))
+        self.0.probe_ages(self.0.query(|machine| machine.age_probes(destination)));
+        self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
     }
 
     /// Returns the open connections, oldest first.
@@ -294,6 +299,15 @@ impl Broker {
     /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has stopped.
     pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
+    }
+
+    /// Stores an existing queue, so that it survives a restart even if it has never held a message.
+    ///
+    /// # Errors
+    /// Fails if the queue does not exist or is temporary, or if the store is full.
+    #[doc(hidden)]
+    pub async fn keep_queue(&self, queue: &Destination) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::KeepQueue(queue.clone())).await.map(drop)
     }
 
     /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.

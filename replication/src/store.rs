@@ -8,8 +8,8 @@ use std::{fmt, slice};
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{
-    Completion, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange,
-    StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
+    Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback,
+    ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -34,6 +34,7 @@ pub(crate) struct Session {
     journal: Arc<JournalStore>,
     directory: PathBuf,
     max_file_length: u64,
+    store_limit: Option<u64>,
     failure: Failure,
     state: Mutex<State>,
     submitted: Notify,
@@ -79,6 +80,7 @@ impl Session {
             journal,
             directory: options.directory.clone(),
             max_file_length: options.max_file_length,
+            store_limit: options.store_limit,
             failure,
             state: Mutex::new(State { recovered: Some(recovered), ..State::default() }),
             submitted: Notify::new(),
@@ -320,6 +322,11 @@ impl MessageStore for ReplicatedStore {
             completion(messages);
         };
         self.0.journal.scan(range, Box::new(checked));
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        let Session { journal, directory, store_limit, .. } = &*self.0;
+        Some(DiskUsage { directory: directory.clone(), used: journal.used_bytes(), limit: *store_limit })
     }
 
     fn report_reserve(&self) {

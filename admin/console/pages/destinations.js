@@ -4,10 +4,10 @@ import { remove, send } from "../actions.js";
 import { get, path, request } from "../api.js";
 import { historyCharts } from "../charts.js";
 import { h, patch } from "../dom.js";
-import { bytes, number, plural, rate } from "../format.js";
+import { bytes, duration, number, plural, rate } from "../format.js";
 import { messageBrowser } from "../messages.js";
 import { column, liveTable, numberColumn } from "../table.js";
-import { STALL_LABELS, ask, badge, button, field, heading, link, notice, stateBadges, tile } from "../widgets.js";
+import { STALL_LABELS, announceChange, ask, badge, button, field, heading, link, notice, stateBadges, tile } from "../widgets.js";
 import { consumerTable } from "./clients.js";
 import { subscriptionTable } from "./subscriptions.js";
 
@@ -56,9 +56,10 @@ export function destinationListPage(kind) {
   };
 }
 
-function summary({ counts, rates, memory_used, blocked_sends }) {
+function summary({ counts, rates, memory_used, blocked_sends, oldest_message_age_seconds: age }) {
   return [
     tile("Pending", number(counts.pending), `${number(counts.in_flight)} in flight`),
+    tile("Oldest message", age == null ? "none" : duration(age), "time since arrival"),
     tile("Enqueued", number(counts.enqueued), rate(rates.enqueued)),
     tile("Acknowledged", number(counts.acknowledged), rate(rates.acknowledged)),
     tile("Dead-lettered", number(counts.dead_lettered), `${number(counts.redelivered)} redelivered`),
@@ -73,11 +74,17 @@ export function destinationPage(kind, { names: [name], signal }) {
   const [charts, consumers] = [historyCharts(signal), consumerTable("Consumers")];
   const browser = kind === "queue" ? messageBrowser(source, name) : null;
   const subscriptions = kind === "topic" ? subscriptionTable("Durable subscriptions") : null;
+  let isPaused = false;
+  const pause = button("Pause queue", async () => {
+    await request("POST", `${source}/${isPaused ? "resume" : "pause"}`);
+    announceChange();
+  });
   const header = heading(
     [name, " ", state],
     link(`← All ${kind}s`, `${kind}s`),
     button("Send message", () => send(source, name), "primary"),
     browser && button("Browse messages", () => browser.reload().then(() => browser.element.scrollIntoView())),
+    kind === "queue" && pause,
     button(`Delete ${kind}`, () => remove(source, name, TEXTS[kind].deletion), "caution"),
   );
   return {
@@ -86,6 +93,8 @@ export function destinationPage(kind, { names: [name], signal }) {
     async refresh() {
       const info = await get(source);
       const destination = `${info.temporary ? "temp-" : ""}${kind}://${name}`;
+      isPaused = info.paused;
+      pause.textContent = isPaused ? "Resume queue" : "Pause queue";
       patch(state, stateBadges(info));
       patch(stalls, info.stalls.map(({ reason, detail }) => notice("warning", `Stalled: ${STALL_LABELS[reason]}`, detail)));
       patch(tiles, summary(info));

@@ -25,16 +25,25 @@ function ranking(title, columns, destinations, score, emptyText) {
   return card(title, note, rows.length > 0 ? table(columns, rows.slice(0, MAX_ROWS)) : empty(emptyText));
 }
 
-function summary({ pending, in_flight, rates, dead_letters, connections, consumers, memory_used, memory_limit }) {
-  const meter = h("progress", { value: memory_used, max: memory_limit, "aria-label": "Memory in use" });
+function usageTile(label, used, limit) {
+  if (used == null) return null;
+  const meter = h("progress", { value: used, max: limit, "aria-label": `${label} in use` });
+  return tile(label, bytes(used), limit == null ? "no limit" : [`of ${bytes(limit)}`, meter]);
+}
+
+function summary({ pending, in_flight, rates, dead_letters, connections, consumers, memory_used, memory_limit, storage }) {
+  const { store_used, store_limit, temp_used, temp_limit, disk_free, disk_size } = storage;
   return [
     tile("Pending", number(pending), `${number(in_flight)} in flight`),
     tile("Enqueued", rate(rates.enqueued), "from producers"),
     tile("Acknowledged", rate(rates.acknowledged), "by consumers"),
     tile("Dead letters", number(dead_letters), dead_letters > 0 ? link("Review and retry", "dead-letters") : "none to review"),
     tile("Connections", number(connections), plural(consumers, "consumer")),
-    tile("Memory", bytes(memory_used), [`of ${bytes(memory_limit)}`, meter]),
-  ];
+    usageTile("Memory", memory_used, memory_limit),
+    usageTile("Store", store_used, store_limit),
+    usageTile("Temporary storage", temp_used, temp_limit),
+    usageTile("Disk", disk_size == null ? null : disk_size - disk_free, disk_size),
+  ].filter(Boolean);
 }
 
 export function overviewPage({ signal, isMonitor }) {

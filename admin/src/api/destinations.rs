@@ -1,5 +1,7 @@
 //! Listing, creating and deleting queues, topics and durable subscriptions.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use corriere_broker::store::SubscriptionName;
 use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
@@ -14,6 +16,9 @@ use crate::extract::{Json, Path};
 use crate::model::{
     AssignRequest, AssignResponse, Counts, DestinationInfo, Stall, StallReason, SubscriptionInfo,
 };
+
+/// The age of the oldest message from which messages that a consumer holds count as a stall.
+const HELD_TOO_LONG: Duration = Duration::from_secs(30);
 
 /// Lists the queues.
 #[utoipa::path(get, path = "/queues", tag = "queues", responses((status = 200, body = Vec<DestinationInfo>)))]
@@ -41,6 +46,22 @@ pub(super) async fn create_queue(caller: Caller, Path(name): Path<String>) -> Ap
 #[utoipa::path(delete, path = "/queues/{name}", tag = "queues", responses((status = 204)))]
 pub(super) async fn delete_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
     delete(&caller, DestinationKind::Queue, &name).await
+}
+
+/// Stops dispatching the messages of a queue until it is resumed, even after a restart. Sends are still accepted.
+#[utoipa::path(post, path = "/queues/{name}/pause", tag = "queues", responses((status = 204)))]
+pub(super) async fn pause_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let queue = caller.queue(&name, &[Permission::Admin])?;
+    queue.pause().await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Resumes a paused queue.
+#[utoipa::path(post, path = "/queues/{name}/resume", tag = "queues", responses((status = 204)))]
+pub(super) async fn resume_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    let queue = caller.queue(&name, &[Permission::Admin])?;
+    queue.resume().await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// Lists the topics.
@@ -150,6 +171,9 @@ async fn create(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult
         caller.pay_for(&destination).await?;
     }
     caller.broker().create_destination(&destination).await?;
+    if !destination.is_topic() && !destination.is_temporary() {
+        caller.broker().keep_queue(&destination).await?;
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -166,7 +190,11 @@ pub(super) fn describe(context: &Context, status: &DestinationStatus) -> Destina
     let history = context.history.lock();
     let is_progressing = history.is_progressing(&status.destination, &status.stats);
     let stalls = status.wait_reasons.iter().filter(|reason| match reason {
-        WaitReason::UnmatchedSelector | WaitReason::FlowControl { .. } => true,
+        WaitReason::UnmatchedSelector | WaitReason::FlowControl { .. } | WaitReason::Paused => true,
+        // Every running handler holds a message.
+        WaitReason::OpenTransaction | WaitReason::Unacknowledged => {
+            !is_progressing && status.oldest_message_age >= Some(HELD_TOO_LONG)
+        }
         // Dead letters are expected to wait for an operator.
         WaitReason::NoConsumer if status.is_dead_letter_queue => false,
         // The progress of other subscribers must not hide an offline subscription.
@@ -182,6 +210,8 @@ pub(super) fn describe(context: &Context, status: &DestinationStatus) -> Destina
         consumers: status.consumers,
         memory_used: status.memory_used,
         blocked_sends: status.blocked_sends,
+        paused: status.is_paused,
+        oldest_message_age_seconds: status.oldest_message_age.map(|age| age.as_secs()),
         counts: counts(&status.stats),
         rates: history.rates(&status.destination),
         stalls: stalls.map(|reason| explain(reason, status.destination.is_topic(), context.now())).collect(),
@@ -218,6 +248,30 @@ fn explain(reason: &WaitReason, is_topic: bool, now: Timestamp) -> Stall {
             StallReason::UnmatchedSelector,
             "The first waiting message matches no consumer's selector. Compare the selectors with the \
              names and types of the message's properties.",
+        ),
+        WaitReason::Paused => stall(
+            StallReason::Paused,
+            "An operator has paused the queue. It accepts messages, but dispatches none until it is resumed.",
+        ),
+        WaitReason::BlockedGroup => stall(
+            StallReason::BlockedGroup,
+            "The first waiting message belongs to a message group whose consumer is busy, or whose earlier \
+             message awaits redelivery. The other consumers may not take it.",
+        ),
+        WaitReason::OpenTransaction => stall(
+            StallReason::OpenTransaction,
+            "A transaction has received messages but has not committed. Check the client, or close its \
+             connection to roll the transaction back.",
+        ),
+        WaitReason::PreparedBranch => stall(
+            StallReason::PreparedBranch,
+            "A prepared XA branch holds messages. Start its transaction manager, or resolve the branch with \
+             `corriere transactions`.",
+        ),
+        WaitReason::Unacknowledged => stall(
+            StallReason::Unacknowledged,
+            "Consumers have received messages but have acknowledged none recently. Check for a blocked \
+             handler or a missing acknowledgement.",
         ),
         WaitReason::FlowControl { limit } => stall(
             StallReason::FlowControl,

@@ -23,12 +23,16 @@ const MAX_QUOTA_SERIES: usize = 500;
 /// The definition of a per-destination metric: its name, its help text and a function that reads its value.
 type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
 
-const DESTINATION_METRICS: [DestinationMetric; 11] = [
+const DESTINATION_METRICS: [DestinationMetric; 13] = [
     ("pending_messages", "Messages in the destination, including those in flight.", |it| it.counts.pending),
     ("in_flight_messages", "Messages dispatched but not acknowledged.", |it| it.counts.in_flight),
     ("consumers", "Open consumers.", |it| it.consumers as u64),
     ("memory_used_bytes", "Size of the destination's messages in memory.", |it| it.memory_used),
     ("blocked_sends", "Sends blocked by flow control.", |it| it.blocked_sends as u64),
+    ("oldest_message_age_seconds", "Time since the oldest pending message arrived, or 0.", |it| {
+        it.oldest_message_age_seconds.unwrap_or(0)
+    }),
+    ("paused", "Whether an operator has paused the queue.", |it| it.paused.into()),
     ("enqueued_total", "Messages sent, moved or imported to the destination.", |it| it.counts.enqueued),
     ("acknowledged_total", "Messages acknowledged by consumers.", |it| it.counts.acknowledged),
     ("redelivered_total", "Redeliveries.", |it| it.counts.redelivered),
@@ -41,6 +45,10 @@ const DESTINATION_METRICS: [DestinationMetric; 11] = [
 #[utoipa::path(get, path = "/metrics", tag = "monitoring", responses((status = 200, body = String)))]
 pub(super) async fn metrics(caller: Caller) -> Response {
     let (context, status, mut text) = (&caller.context, caller.status(), Exposition::default());
+    let storage = context.disk.read(&status).await;
+    let paused = status.destinations.iter().filter(|it| it.is_paused).count() as u64;
+    let oldest = status.destinations.iter().filter(|it| !it.is_dead_letter_queue);
+    let oldest = oldest.filter_map(|it| it.oldest_message_age).max().unwrap_or_default();
     let info = labels(&[("broker", context.broker.name()), ("version", env!("CARGO_PKG_VERSION"))]);
     text.add("broker_info", "The broker name and version.", [(info, 1)]);
     let scheduled: u64 = caller.schedules().iter().map(|it| it.messages).sum();
@@ -51,8 +59,28 @@ pub(super) async fn metrics(caller: Caller) -> Response {
         ("store_full", "Whether the store is rejecting new messages.", status.store_full.is_some().into()),
         ("connections", "Open connections.", status.connections as u64),
         ("scheduled_messages", "Messages that await their scheduled delivery.", scheduled),
+        ("paused_queues", "Queues that an operator has paused.", paused),
+        (
+            "oldest_message_age_seconds",
+            "Age of the oldest message that is not a dead letter.",
+            oldest.as_secs(),
+        ),
     ] {
         text.add(&format!("broker_{name}"), help, [("", value)]);
+    }
+    for (name, help, value) in [
+        (
+            "store_used_bytes",
+            "Size of the journal, including the space that it reserves.",
+            storage.store_used,
+        ),
+        ("store_limit_bytes", "The value of broker.store.store_limit.", storage.store_limit),
+        ("temp_used_bytes", "The part of broker.temp_limit that spilled messages use.", storage.temp_used),
+        ("temp_limit_bytes", "The value of broker.temp_limit.", storage.temp_limit),
+        ("disk_free_bytes", "Available space on the file system of the data directory.", storage.disk_free),
+        ("disk_size_bytes", "Size of the file system of the data directory.", storage.disk_size),
+    ] {
+        text.add(&format!("broker_{name}"), help, value.map(|value| ("", value)));
     }
     let branches = context.broker.in_doubt_branches();
     let prepared = branches.iter().filter(|it| it.state == BranchState::Prepared).count() as u64;

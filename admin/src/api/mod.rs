@@ -47,6 +47,8 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(cluster::list_members))
         .routes(routes!(destinations::list_queues))
         .routes(routes!(destinations::get_queue, destinations::create_queue, destinations::delete_queue))
+        .routes(routes!(destinations::pause_queue))
+        .routes(routes!(destinations::resume_queue))
         .routes(routes!(destinations::list_topics))
         .routes(routes!(destinations::get_topic, destinations::create_topic, destinations::delete_topic))
         .routes(routes!(destinations::list_subscriptions))

@@ -48,6 +48,7 @@ fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
 #[utoipa::path(get, path = "/overview", tag = "monitoring", responses((status = 200, body = Overview)))]
 pub(super) async fn overview(caller: Caller) -> Json<Overview> {
     let (context, status, listeners) = (&caller.context, caller.status(), caller.listeners());
+    let storage = context.disk.read(&status).await;
     let mut problems = Vec::from_iter(context.broker.failed().now_or_never().map(|error| error.to_string()));
     problems.extend(status.store_full.map(|reason| format!("the store is full: {reason}")));
     problems.extend(
@@ -66,6 +67,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         listen_urls: context.listen_urls.clone(),
         memory_used: status.memory_used,
         memory_limit: status.memory_limit,
+        storage,
         problems,
         subscriptions: caller.subscriptions().len(),
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),

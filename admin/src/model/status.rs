@@ -32,6 +32,9 @@ pub struct Overview {
     pub memory_used: u64,
     /// The value of `broker.memory_limit`, in bytes.
     pub memory_limit: u64,
+    /// The use of disk space.
+    #[serde(default)]
+    pub storage: Storage,
     /// The conditions that need an operator's attention, such as a full store.
     pub problems: Vec<String>,
     /// The number of queues.
@@ -65,6 +68,23 @@ pub struct Overview {
     pub scheduled: u64,
     /// The message rates, summed over all destinations.
     pub rates: Rates,
+}
+
+/// The broker's use of disk space, in bytes. A value is absent if it does not apply to the broker.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Storage {
+    /// The size of the journal, including the space that it reserves within `store_limit`.
+    pub store_used: Option<u64>,
+    /// The value of `broker.store.store_limit`.
+    pub store_limit: Option<u64>,
+    /// The part of `temp_limit` that spilled messages use.
+    pub temp_used: Option<u64>,
+    /// The value of `broker.temp_limit`.
+    pub temp_limit: Option<u64>,
+    /// The space that is available on the file system of the data directory.
+    pub disk_free: Option<u64>,
+    /// The size of that file system.
+    pub disk_size: Option<u64>,
 }
 
 /// A destination that has scheduled messages.
@@ -141,6 +161,11 @@ pub struct DestinationInfo {
     pub memory_used: u64,
     /// The number of sends currently blocked by producer flow control.
     pub blocked_sends: usize,
+    /// Whether an operator has paused the queue.
+    #[serde(default)]
+    pub paused: bool,
+    /// The time since the oldest pending message arrived, in seconds. Absent if there is no message.
+    pub oldest_message_age_seconds: Option<u64>,
     /// The message counters.
     pub counts: Counts,
     /// The message rates, averaged over the last few seconds.
@@ -173,6 +198,16 @@ pub enum StallReason {
     /// Producers are blocked because the memory limit, the queue length limit or the store limit has been
     /// reached.
     FlowControl,
+    /// An operator has paused the queue.
+    Paused,
+    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits redelivery.
+    BlockedGroup,
+    /// A transaction has received messages, and has neither committed nor rolled back.
+    OpenTransaction,
+    /// A prepared XA branch has received messages, and awaits its transaction manager.
+    PreparedBranch,
+    /// Consumers have received messages and do not acknowledge them.
+    Unacknowledged,
 }
 
 impl StallReason {
@@ -185,6 +220,11 @@ impl StallReason {
             Self::RedeliveryDelay => "redelivery_delay",
             Self::UnmatchedSelector => "unmatched_selector",
             Self::FlowControl => "flow_control",
+            Self::Paused => "paused",
+            Self::BlockedGroup => "blocked_group",
+            Self::OpenTransaction => "open_transaction",
+            Self::PreparedBranch => "prepared_branch",
+            Self::Unacknowledged => "unacknowledged",
         }
     }
 }

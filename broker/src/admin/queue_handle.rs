@@ -211,6 +211,35 @@ impl QueueHandle {
         self.apply(AdminAction::Copy(destination.clone()), filter).await
     }
 
+    /// Stops dispatching the queue's messages until [`QueueHandle::resume`] is called, even after a restart.
+    ///
+    /// Consumers stay open and keep the messages that they have prefetched. Sends, browsing, expiry and the other
+    /// operations of this handle continue to work. Pausing a paused queue does nothing.
+    ///
+    /// # Errors
+    /// Fails for a temporary queue, a subscription or scheduled messages. Also fails if the queue was deleted, the
+    /// store is full or the broker stops.
+    pub async fn pause(&self) -> Result<(), QueueError> {
+        self.set_paused(true).await
+    }
+
+    /// Ends a [pause](QueueHandle::pause). Does nothing if the queue is not paused.
+    ///
+    /// # Errors
+    /// See [`QueueHandle::pause`]. A full store does not cause an error.
+    pub async fn resume(&self) -> Result<(), QueueError> {
+        self.set_paused(false).await
+    }
+
+    async fn set_paused(&self, is_paused: bool) -> Result<(), QueueError> {
+        let queue = match &self.source {
+            Recipient::Queue(queue) => queue,
+            Recipient::Subscription(_) => &self.destination,
+        };
+        self.runtime.run_admin_request(AdminRequest::SetPaused(queue.clone(), is_paused)).await?;
+        Ok(())
+    }
+
     /// Sets the default prefetch for the queue's current and future consumers. A prefetch set on a consumer
     /// or its connection factory takes precedence.
     ///

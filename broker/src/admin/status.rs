@@ -1,11 +1,13 @@
 //! Snapshots of the broker's state, for monitoring.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
 
 use crate::admin::stats::DestinationStats;
+use crate::store::DiskUsage;
 
 /// A consistent snapshot of the broker and its destinations.
 #[derive(Clone, Debug)]
@@ -17,6 +19,10 @@ pub struct BrokerStatus {
     pub memory_limit: u64,
     /// The reason why the store is rejecting new messages, if it is full.
     pub store_full: Option<String>,
+    /// The disk space of the journal, or `None` if the messages are in memory or in a database.
+    pub store: Option<DiskUsage>,
+    /// The disk space of the spilled messages, or `None` if the broker has no temporary storage.
+    pub temp_storage: Option<DiskUsage>,
     /// The number of open connections.
     pub connections: usize,
     /// All destinations, sorted by kind and name.
@@ -39,6 +45,14 @@ pub struct DestinationStatus {
     pub memory_used: u64,
     /// The number of sends that flow control is blocking.
     pub blocked_sends: usize,
+    /// Whether an operator has paused the queue.
+    pub is_paused: bool,
+    /// The time since the oldest pending message arrived, or `None` if there is no message. It can be too high by a
+    /// second or by 5 %.
+    ///
+    /// For a message that was recovered at startup, this is the time since its `JMSTimestamp`. A status request starts
+    /// reading that header in the background, so only later requests reflect it.
+    pub oldest_message_age: Option<Duration>,
     /// The reasons why messages or sends are currently waiting, without duplicates. A non-empty list does not
     /// imply a fault, because messages also wait on a healthy but busy destination.
     pub wait_reasons: Vec<WaitReason>,
@@ -67,6 +81,16 @@ pub enum WaitReason {
     },
     /// The next message to be dispatched does not match any consumer's selector.
     UnmatchedSelector,
+    /// An operator has paused the queue.
+    Paused,
+    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits redelivery.
+    BlockedGroup,
+    /// A transaction has received messages, and has neither committed nor rolled back.
+    OpenTransaction,
+    /// A prepared XA branch has received messages, and awaits its transaction manager.
+    PreparedBranch,
+    /// Consumers have received messages and have not acknowledged them. Reported only if no other reason applies.
+    Unacknowledged,
     /// Flow control is blocking a send.
     FlowControl {
         /// A description of the limit that was reached.

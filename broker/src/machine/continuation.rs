@@ -48,6 +48,8 @@ pub(crate) enum OnStored {
     MailboxResumed { mailbox: u64, request: RequestId },
     /// Rename a durable subscription.
     Rename(Box<Swap>),
+    /// Pause or resume a queue.
+    Pause { queue: QueueKey, is_paused: bool },
     /// Log a warning if the store failed to record a virtual topic's new consumer queue.
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.

@@ -271,6 +271,10 @@ pub enum AdminRequest {
     CreateDestination(Destination),
     /// Creates the missing queues and topics that a destination names, and charges them to the account.
     CreateCharged(Destination, corriere_core::quota::Account),
+    /// Stores an existing queue, so that it survives a restart even if it has never held a message.
+    KeepQueue(Destination),
+    /// Pauses (`true`) or resumes the dispatch of a queue's messages.
+    SetPaused(Destination, bool),
     /// Completes or forgets an in-doubt XA branch.
     ResolveBranch(corriere_core::Xid, crate::admin::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.

@@ -17,7 +17,8 @@ use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};
 use super::errors::{Expected, already_exists, not_found};
 use super::ids::{
-    ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, RequestId, Target, TransactionKey, transaction_key,
+    ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, QueueKey, RequestId, Target, TransactionKey,
+    transaction_key,
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
 use super::unsettled::UncommittedShare;
@@ -513,6 +514,21 @@ impl Transactions {
             Some((order, status))
         });
         prepared.collect::<BTreeMap<_, _>>().into_values().chain(self.heuristics.values().cloned()).collect()
+    }
+
+    /// Returns the queues from which transactions have received messages, each with whether the transaction is
+    /// prepared. Only a sample of a large transaction is examined, so a queue may be missing.
+    pub(crate) fn held_queues(&self) -> BTreeSet<(QueueKey, bool)> {
+        const SAMPLED_ACKS: usize = 16;
+        let mut held = BTreeSet::new();
+        for transaction in self.by_key.values() {
+            let (acks, is_prepared) =
+                (&transaction.work.acks, matches!(transaction.phase, Phase::Prepared(_)));
+            for ack in acks.iter().step_by(acks.len() / SAMPLED_ACKS + 1) {
+                held.insert((ack.at.queue, is_prepared));
+            }
+        }
+        held
     }
 
     /// Records an operator's heuristic decision to commit or roll back a prepared XA branch. Fails if the

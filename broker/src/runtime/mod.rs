@@ -7,6 +7,7 @@
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
+mod ages;
 mod effect_queue;
 mod effects;
 mod executor;
@@ -38,8 +39,8 @@ use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, Reque
 use crate::schedule_guard::ScheduleGuard;
 use crate::store::spill::SpillStore;
 use crate::store::{
-    CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
-    StoredId,
+    CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
+    StoreEvent, StoredId,
 };
 use state::{State, StoreState};
 use work::Work;
@@ -75,6 +76,8 @@ pub(crate) struct BrokerRuntime {
     failure: watch::Sender<Option<ProviderError>>,
     /// Starts the task in [`job_senders`].
     job_senders: Once,
+    /// Held by the task in [`ages`].
+    age_probes: Arc<tokio::sync::Mutex<()>>,
     /// Weak reference for store callbacks, which must not keep the broker alive.
     weak_self: Weak<BrokerRuntime>,
 }
@@ -127,6 +130,7 @@ impl BrokerRuntime {
             shutdown_progress: Condvar::new(),
             failure: watch::Sender::new(None),
             job_senders: Once::new(),
+            age_probes: Arc::default(),
             weak_self: weak_self.clone(),
         });
         if records_deliveries {
@@ -481,6 +485,14 @@ impl BrokerRuntime {
             Some(spill) => spill.load(ids, &self.store, completion),
             None => self.store.load(ids, completion),
         }
+    }
+
+    pub(crate) fn store_usage(&self) -> Option<DiskUsage> {
+        self.store.disk_usage()
+    }
+
+    pub(crate) fn temp_usage(&self) -> Option<DiskUsage> {
+        self.spill.as_ref().map(SpillStore::usage)
     }
 
     /// Lists the metadata of stored messages.

@@ -11,6 +11,7 @@ pub(crate) mod spill;
 use std::fmt::{self, Debug};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use corriere_core::id::{ConnectionId, Xid};
@@ -73,11 +74,28 @@ pub trait MessageStore: Debug + Send + Sync {
     /// A store without a size limit need not implement it.
     fn report_reserve(&self) {}
 
+    /// Returns the space that the store uses on a local disk, without doing I/O. A store that keeps its messages
+    /// elsewhere need not implement it.
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        None
+    }
+
     /// Closes the store, blocking until all submitted batches are durable.
     ///
     /// # Errors
     /// Fails if the store has failed, in which case unconfirmed batches may be lost.
     fn close(&self) -> Result<(), StoreError>;
+}
+
+/// The disk space that the message store or the temporary storage uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// The directory that holds the files.
+    pub directory: PathBuf,
+    /// The space that counts towards `limit`, in bytes. It includes space that is reserved but not yet written.
+    pub used: u64,
+    /// The configured limit in bytes, or `None` if only the size of the disk limits the space.
+    pub limit: Option<u64>,
 }
 
 /// The result of [`MessageStore::open`]: the recovered state and the store's optional capabilities. The
@@ -469,6 +487,10 @@ impl SubscriptionName {
     const RENAME_CLIENT_ID: &str = "@renamed";
     /// The reserved client id of the placeholder subscriptions in which a replica keeps its own state.
     const REPLICA_CLIENT_ID: &str = "@replica";
+    /// The reserved client id of the placeholder subscriptions that each record that a queue is paused.
+    const PAUSED_CLIENT_ID: &str = "@paused";
+    /// The reserved client id of the placeholder subscriptions that each record that an operator created a queue.
+    const CREATED_CLIENT_ID: &str = "@created";
 
     #[doc(hidden)]
     #[must_use]
@@ -484,7 +506,10 @@ impl SubscriptionName {
 
     /// Returns whether the name is reserved for a placeholder subscription.
     pub(crate) fn is_placeholder(&self) -> bool {
-        self.is_virtual_queue() || self.is_rename_record() || self.is_replica_record()
+        self.is_virtual_queue()
+            || self.is_queue_state()
+            || self.is_rename_record()
+            || self.is_replica_record()
     }
 
     pub(crate) fn shared(name: &Arc<str>) -> Self {
@@ -497,6 +522,18 @@ impl SubscriptionName {
 
     pub(crate) fn for_virtual_queue(queue: &Destination) -> Self {
         Self { client_id: Self::VIRTUAL_CLIENT_ID.into(), name: queue.name().into() }
+    }
+
+    pub(crate) fn for_paused_queue(queue: &Destination) -> Self {
+        Self { client_id: Self::PAUSED_CLIENT_ID.into(), name: queue.name().into() }
+    }
+
+    pub(crate) fn for_created_queue(queue: &Destination) -> Self {
+        Self { client_id: Self::CREATED_CLIENT_ID.into(), name: queue.name().into() }
+    }
+
+    pub(crate) fn is_queue_state(&self) -> bool {
+        [Self::PAUSED_CLIENT_ID, Self::CREATED_CLIENT_ID].contains(&&*self.client_id)
     }
 
     pub(crate) fn for_rename_record(number: u64) -> Self {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::{io, thread};
 
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 use crate::fs::{DataFile, Disk, FileSystem, OpenMode};
 use crate::machine::SpillRequest;
 use crate::store::codec::message::{decode_message, encode_message};
-use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
+use crate::store::{DiskUsage, LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";
 /// The allocation unit of the spill file.
@@ -35,6 +36,9 @@ type Index = Arc<Mutex<BTreeMap<StoredId, (Arc<Record>, Option<Destination>)>>>;
 pub(crate) struct SpillStore {
     jobs: mpsc::Sender<Job>,
     index: Index,
+    directory: PathBuf,
+    limit: u64,
+    used: Arc<AtomicU64>,
 }
 
 impl SpillStore {
@@ -45,11 +49,17 @@ impl SpillStore {
         let _ = Disk.remove(&directory.join(FILE_NAME));
         let mut file = SpillFile { directory: directory.to_owned(), limit, ..SpillFile::default() };
         let ((jobs, receiver), index) = (mpsc::channel::<Job>(), Arc::clone(&file.index));
+        let used = Arc::clone(&file.used);
         thread::Builder::new().name("corriere-spill".to_owned()).spawn(move || {
             receiver.into_iter().for_each(|job| job(&mut file));
             file.truncate(0);
         })?;
-        Ok(Self { jobs, index })
+        Ok(Self { jobs, index, directory: directory.to_owned(), limit, used })
+    }
+
+    pub(crate) fn usage(&self) -> DiskUsage {
+        let used = self.used.load(Ordering::Relaxed);
+        DiskUsage { directory: self.directory.clone(), used, limit: Some(self.limit) }
     }
 
     /// Writes messages to the spill file in order, stopping at the first error. Calls `done` with the number
@@ -70,6 +80,7 @@ impl SpillStore {
                 io::Result::Ok(())
             });
             drop(messages);
+            file.publish_usage();
             let directory = file.directory.display();
             done(written, result.err().map(|error| format!("cannot spill to {directory}: {error}")));
         });
@@ -123,21 +134,32 @@ struct SpillFile {
     in_memory: HashMap<usize, (Weak<Message>, Weak<Record>)>,
     record_count: u64,
     space: Allocator,
+    /// The part of `limit` that is in use, for other threads to read.
+    used: Arc<AtomicU64>,
 }
 
 impl SpillFile {
     /// Fails if `Index` has reached its maximum number of entries. The file size limit alone does not bound
     /// the index, because many subscriptions can share one record while each has its own entry.
-    ///
-    /// An entry that shares its record counts twice, because a few small sends can create a million of them.
     fn check_entry_limit(&self) -> io::Result<()> {
         let (limit, max_entries) = (self.limit, self.limit / LIMIT_BYTES_PER_ENTRY);
-        let entries = self.index.lock().len() as u64;
-        if entries + entries.saturating_sub(self.record_count) >= max_entries {
+        if self.weighted_entries() >= max_entries {
             let reason = format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
             return Err(io::Error::other(reason));
         }
         Ok(())
+    }
+
+    /// An entry that shares its record counts twice, because a few small sends can create a million of them.
+    fn weighted_entries(&self) -> u64 {
+        let entries = self.index.lock().len() as u64;
+        entries + entries.saturating_sub(self.record_count)
+    }
+
+    /// Publishes the larger of the two quantities that `limit` bounds.
+    fn publish_usage(&self) {
+        let used = self.space.allocated.max(self.weighted_entries() * LIMIT_BYTES_PER_ENTRY);
+        self.used.store(used, Ordering::Relaxed);
     }
 
     fn write_once(&mut self, message: &Arc<Message>) -> io::Result<Arc<Record>> {
@@ -189,6 +211,7 @@ impl SpillFile {
             self.space.free(record.offset, record.length);
             self.record_count = self.record_count.saturating_sub(1);
         }
+        self.publish_usage();
         if self.space.end < end {
             self.truncate(self.space.end);
         }
@@ -206,6 +229,7 @@ impl SpillFile {
 struct Allocator {
     /// The offset in the spill file at which the last allocated extent ends.
     end: u64,
+    allocated: u64,
     free_by_offset: BTreeMap<u64, u64>,
     free_by_length: BTreeSet<(u64, u64)>,
 }
@@ -215,8 +239,10 @@ impl Allocator {
         let length = (length as u64).next_multiple_of(BLOCK_BYTES);
         let Some(&(_, offset)) = self.free_by_length.range((length, 0)..).next() else {
             let end = Some(self.end + length).filter(|end| *end <= limit)?;
+            self.allocated += length;
             return Some(std::mem::replace(&mut self.end, end));
         };
+        self.allocated += length;
         let rest = self.take_free(offset) - length;
         self.insert_free(offset + length, rest);
         Some(offset)
@@ -224,6 +250,7 @@ impl Allocator {
 
     fn free(&mut self, mut offset: u64, length: usize) {
         let mut end = offset + (length as u64).next_multiple_of(BLOCK_BYTES);
+        self.allocated -= end - offset;
         end += self.take_free(end);
         if let Some((&previous, length)) = self.free_by_offset.range(..offset).next_back()
             && previous + length == offset
@@ -274,7 +301,7 @@ mod tests {
                 }
             }
             live.into_iter().for_each(|(offset, length)| space.free(offset, length));
-            prop_assert_eq!((space.end, space.free_by_length.len()), (0, 0));
+            prop_assert_eq!((space.end, space.allocated, space.free_by_length.len()), (0, 0, 0));
         }
     }
 
@@ -295,6 +322,7 @@ mod tests {
         let message = Arc::new(Message::bytes(vec![7]));
         let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
         assert_eq!(written, 4);
+        assert_eq!(store.usage().used, 7 * LIMIT_BYTES_PER_ENTRY);
         assert!(error.unwrap().contains("`broker.temp_limit`"));
     }
 

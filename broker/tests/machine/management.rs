@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{AdminAction, AdminRequest, Input, MessageOperation};
+use corriere_broker::machine::{AdminAction, AdminRequest, Input, MessageOperation, RequestId};
 use corriere_broker::store::{EnqueueReason, StoreError, StoreOperation};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
 use corriere_core::provider::{AckKind, Cause, Command};
@@ -473,4 +473,28 @@ fn copying_messages_succeeds_on_a_full_store_if_no_store_write_is_needed() {
     let outcome = harness.run_admin(&orders, AdminAction::Copy(news), |_| true);
     assert_eq!((outcome.done, outcome.rejected_full), (2, 0));
     assert_eq!(sequences(&harness.received(reader)), [1, 2]);
+}
+
+fn set_paused(harness: &mut Harness, queue: &Destination, is_paused: bool) {
+    let request = AdminRequest::SetPaused(queue.clone(), is_paused);
+    harness.step(Input::Admin { request_id: RequestId(u64::MAX), request });
+    assert!(harness.admin_results.pop().unwrap().1.is_ok());
+}
+
+#[test]
+fn paused_queue_holds_back_new_messages_and_redeliveries_until_it_is_resumed() {
+    let mut harness = Harness::new();
+    let orders = filled_queue(&mut harness, "orders", 1);
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &orders, window(10));
+    assert_eq!(harness.received(consumer).len(), 1);
+
+    set_paused(&mut harness, &orders, true);
+    harness.send(connection, message(&orders, 2));
+    harness.ack(consumer, 1, 1, failed());
+    harness.advance(3_600 * SECOND);
+    assert!(harness.received(consumer).is_empty());
+
+    set_paused(&mut harness, &orders, false);
+    assert_eq!(harness.received(consumer).iter().map(sequence_of).collect::<Vec<_>>(), [1, 2]);
 }

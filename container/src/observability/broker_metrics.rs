@@ -17,7 +17,10 @@ const GAUGES: &[Metric<DestinationStatus>] = &[
     }),
     ("corriere_destination_consumers", "Open consumers.", |status| status.consumers as u64),
     ("corriere_destination_blocked_sends", "Blocked sends.", |status| status.blocked_sends as u64),
+    ("corriere_destination_paused", "Whether the queue is paused.", |status| status.is_paused.into()),
 ];
+
+const OLDEST_AGE: &str = "corriere_destination_oldest_message_age_seconds";
 
 const COUNTERS: &[Metric<DestinationStats>] = &[
     ("corriere_destination_enqueued_total", "Messages added.", |stats| stats.enqueued + stats.moved_in),
@@ -43,6 +46,22 @@ impl BrokerMetrics {
         let status = broker.status();
         gauge!(description: "Size of the messages in memory.", "corriere_broker_memory_used_bytes")
             .set(status.memory_used as f64);
+        if let Some(store) = &status.store {
+            gauge!(description: "Size of the journal.", "corriere_broker_store_used_bytes")
+                .set(store.used as f64);
+            if let Some(limit) = store.limit {
+                gauge!(description: "The store limit.", "corriere_broker_store_limit_bytes")
+                    .set(limit as f64);
+            }
+        }
+        if let Some(temp) = &status.temp_storage {
+            gauge!(description: "Temporary storage in use.", "corriere_broker_temp_used_bytes")
+                .set(temp.used as f64);
+            if let Some(limit) = temp.limit {
+                gauge!(description: "The limit of temporary storage.", "corriere_broker_temp_limit_bytes")
+                    .set(limit as f64);
+            }
+        }
 
         let previous = std::mem::take(&mut self.previous);
         // A recorder cannot remove a series, so the gauges of a deleted destination are set to zero.
@@ -60,6 +79,11 @@ impl BrokerMetrics {
                 let total: u64 = samples.iter().map(|(_, now)| read(now)).sum();
                 gauge!(name, labels.clone()).set(total as f64);
             }
+        }
+        describe_gauge!(OLDEST_AGE, "Time since the oldest pending message arrived.");
+        for (labels, samples) in &groups {
+            let oldest = samples.iter().filter_map(|(_, now)| now.oldest_message_age).max();
+            gauge!(OLDEST_AGE, labels.clone()).set(oldest.unwrap_or_default().as_secs_f64());
         }
         for &(name, description, read) in COUNTERS {
             describe_counter!(name, description);

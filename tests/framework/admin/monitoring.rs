@@ -2,6 +2,7 @@
 //! document.
 
 use corriere::prelude::*;
+use corriere_broker::WaitReason;
 use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Release};
 use corriere_tests::admin_client::{AdminClient, admin_application};
@@ -33,6 +34,21 @@ async fn reported_stall_reason_reflects_the_current_consumer_state() {
     next(&consumer).await.release(Release::Redeliver { delay, cause: Cause::failure("E1") }).await.unwrap();
     assert_eq!(stalls(&client), ["redelivery_delay"]);
     assert_eq!(client.get("queues/work/messages")["messages"][0]["state"], "delayed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn held_messages_are_attributed_to_their_consumer_or_group() {
+    let (app, client) = start("").await;
+    let reasons = || app.broker().unwrap().destination_status(&queue("work")).unwrap().wait_reasons;
+    let grouped = r#"{"messages": [{"properties": {"JMSXGroupID": "a"}}]}"#;
+    client.ok("POST queues/work/messages", grouped);
+    let (session, work) = (session(&app, "").await, queue("work"));
+    let _owner = session.create_consumer_with_prefetch(&work, 1).await.unwrap();
+    assert_eq!(reasons(), [WaitReason::Unacknowledged]);
+
+    let _idle = session.create_consumer_with_prefetch(&work, 1).await.unwrap();
+    client.ok("POST queues/work/messages", grouped);
+    wait_until("the group is blocked", || stalls(&client) == ["prefetch_full", "blocked_group"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

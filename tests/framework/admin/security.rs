@@ -69,6 +69,8 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("POST queues/GUEST.A/purge", "{}", ""),
         ("GET scheduled/GUEST.A/messages", "", "guest"),
         ("POST scheduled/GUEST.A/purge", "{}", ""),
+        ("POST queues/GUEST.A/pause", "", ""),
+        ("POST queues/GUEST.A/resume", "", ""),
         ("POST queues/GUEST.A/retry", "{}", ""),
         ("POST queues/USERS.A/move", r#"{"to": "SECRET"}"#, ""),
         ("POST queues/USERS.A/move", r#"{"to": "GUEST.A"}"#, "user"),

@@ -1,12 +1,16 @@
 //! Tests that admin operations never lose or duplicate messages, even if the broker restarts, crashes or runs
 //! low on memory.
 
-use corriere_broker::{OperationCounts, all};
+use std::time::Duration;
+
+use corriere_broker::{OperationCounts, WaitReason, all};
 use corriere_core::AcknowledgeMode::Client;
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Message, Release};
+use corriere_core::{Message, Priority, Release, SendOptions};
 
-use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text, wait_until,
+};
 
 fn all_done(count: usize) -> OperationCounts {
     let count = count as u64;
@@ -134,5 +138,61 @@ async fn retrying_dead_letters_terminates_even_if_the_consumer_keeps_failing() {
     or_timeout(failing).await.unwrap();
     broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 300).await;
     assert_eq!(broker.counts(&queue("q")).pending, 0);
+    broker.stop();
+}
+
+#[tokio::test]
+async fn pause_and_creation_of_a_queue_survive_a_crash_until_they_are_undone() {
+    let mut env = TestEnv::simulated();
+    let broker = env.start();
+    broker.send(&queue("q"), 1..=2).await;
+    for name in ["empty", "deleted"] {
+        broker.broker.create_destination(&queue(name)).await.unwrap();
+        broker.broker.keep_queue(&queue(name)).await.unwrap();
+    }
+    for name in ["q", "deleted"] {
+        let handle = broker.broker.queue(name).unwrap();
+        or_timeout(handle.pause()).await.unwrap();
+    }
+    broker.broker.delete_destination(&queue("deleted")).await.unwrap();
+
+    let broker = env.restart(broker, Shutdown::PowerCut(1));
+    assert!(broker.broker.queue("empty").is_ok() && broker.broker.queue("deleted").is_err());
+    assert!(broker.broker.durable_subscriptions().is_empty());
+    assert_eq!(broker.broker.destination_status(&queue("q")).unwrap().wait_reasons, [WaitReason::Paused]);
+    assert!(drained(&broker, "q").await.is_empty());
+    let handle = broker.broker.queue("q").unwrap();
+    or_timeout(handle.resume()).await.unwrap();
+    drop(handle);
+
+    let broker = env.restart(broker, Shutdown::PowerCut(2));
+    assert_eq!(drained(&broker, "q").await, first_deliveries(2));
+    broker.stop();
+}
+
+#[tokio::test]
+async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
+    const MINUTE: Duration = Duration::from_secs(60);
+    let age =
+        |broker: &RunningBroker| broker.broker.destination_status(&queue("q")).unwrap().oldest_message_age;
+    let mut env = TestEnv::simulated();
+    env.config.memory_limit = 8 * 1024;
+    let broker = env.start();
+    let session = broker.session(Client).await;
+    let low = SendOptions { priority: Some(Priority::new(1).unwrap()), ..SendOptions::default() };
+    session.send(&queue("q"), &Message::text("low"), &low).await.unwrap();
+    session.close().await.unwrap();
+    env.clock.advance(MINUTE);
+    broker.send(&queue("q"), 1..=100).await;
+    env.clock.advance(MINUTE);
+    assert_eq!(age(&broker), Some(2 * MINUTE));
+
+    let broker = env.restart(broker, Shutdown::Stop);
+    wait_until("the timestamp is read", || age(&broker) == Some(2 * MINUTE)).await;
+    let handle = broker.broker.queue("q").unwrap();
+    assert_eq!(or_timeout(handle.purge(|message| text(message) == "low")).await, Ok(all_done(1)));
+    wait_until("the next timestamp is read", || age(&broker) == Some(MINUTE)).await;
+    assert_eq!(or_timeout(handle.purge(all)).await, Ok(all_done(100)));
+    assert_eq!(age(&broker), None);
     broker.stop();
 }

@@ -73,6 +73,16 @@ impl Segments {
         }
     }
 
+    /// Returns the bytes that count towards the store limit, or the size of the data if there is no limit.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        let other = match self.limit {
+            Some(limit) => limit.overhead + state.checkpoint_bytes.saturating_sub(limit.checkpoint_allowance),
+            None => state.checkpoint_bytes,
+        };
+        state.data_bytes() + other
+    }
+
     /// Returns the size of the reserve if it is in use.
     pub(crate) fn reserve_in_use(&self) -> Option<u64> {
         let limit = self.limit?;

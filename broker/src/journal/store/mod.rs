@@ -34,8 +34,8 @@ use super::write::submission::Submission;
 use super::write::writer::SyncRange;
 use crate::fs::{FileSystem, is_full, is_out_of_handles};
 use crate::store::{
-    Attempt, AttemptSlot, Completion, Durability, LoadCallback, MessageStore, OpenedStore, Recovered,
-    ScanCallback, ScanRange, StoreError, StoreOperation, StoreTransaction, StoreWatcher, StoredId,
+    Attempt, AttemptSlot, Completion, DiskUsage, Durability, LoadCallback, MessageStore, OpenedStore,
+    Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreTransaction, StoreWatcher, StoredId,
     WriteBatch,
 };
 
@@ -176,6 +176,12 @@ impl MessageStore for JournalStore {
 
     fn scan(&self, range: ScanRange, completion: ScanCallback) {
         self.core.shared_index.request(ReadRequest::Scan(range, completion));
+    }
+
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        let options = &self.core.options;
+        let used = self.core.segments.used_bytes();
+        Some(DiskUsage { directory: options.directory.clone(), used, limit: options.store_limit })
     }
 
     fn report_reserve(&self) {

@@ -440,6 +440,9 @@ impl Consumer {
     /// A consumer with a prefetch window stops waiting once the scan has skipped `SCAN_BUDGET` messages, so
     /// that its subscribe request does not time out on a large backlog.
     pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Timestamp) -> bool {
+        if queue.is_paused() {
+            return false;
+        }
         let max_skipped = match self.flow {
             Flow::Explicit(credit) if credit.is_drained() => return false,
             Flow::Explicit(_) => usize::MAX,

@@ -635,7 +635,8 @@ impl Destinations {
     pub(crate) fn idle(&self, now: Timestamp) -> impl Iterator<Item = &Destination> {
         self.config.idle_destination_timeout.into_iter().flat_map(move |timeout| {
             let queues = self.queues.values().filter(|queue| !queue.destination().is_topic());
-            let queues = queues.map(|it| (it.destination(), it.usage(), it.backlog().len() == 0));
+            let queues =
+                queues.map(|it| (it.destination(), it.usage(), it.backlog().len() == 0 && !it.is_paused()));
             let topics =
                 self.topics.values().map(|it| (&it.destination, &it.usage, it.queues().next().is_none()));
             queues.chain(topics).filter_map(move |(destination, usage, is_empty)| {

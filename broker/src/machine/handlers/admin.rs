@@ -60,6 +60,8 @@ impl Machine {
                 self.bind_new_queues();
                 result
             }
+            AdminRequest::KeepQueue(queue) => self.keep_queue(&queue),
+            AdminRequest::SetPaused(queue, is_paused) => self.request_pause(&queue, is_paused),
             AdminRequest::DeleteSubscription(name) => self.unsubscribe(&name),
             AdminRequest::RenameSubscription(from, to) => self.rename_subscription(from, to),
             AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),

@@ -81,6 +81,7 @@ impl Machine {
     fn remove_destination(&mut self, destination: &Destination) {
         match self.destinations.find(destination) {
             Some(Target::Queue(key)) => {
+                self.remove_queue_state(key);
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
                 self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
                 if self.destinations.config().virtual_topic(destination).is_some() {

@@ -89,7 +89,7 @@ impl Machine {
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
     /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
-    /// ran out first, or if the queue is paused.
+    /// ran out first, or if a settlement has paused the queue.
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
         queue.dispatcher_mut().clear_scheduled();
@@ -163,6 +163,7 @@ impl Machine {
             && consumer.can_receive()
             && let Some(EntryKey { queue, position }) = consumer.first_reserved()
             && let Some(queue) = self.destinations.queue_mut(queue).expected()
+            && !queue.is_paused()
             && let Some(entry) = queue.backlog().get(position).expected()
             && entry.is_due(self.context.now())
             && !entry.awaits_expiry(self.context.now())

@@ -29,6 +29,7 @@ mod mailbox;
 mod pages;
 mod paging;
 mod publish;
+mod queue_state;
 mod quota;
 mod record;
 mod recovery;

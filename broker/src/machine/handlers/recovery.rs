@@ -61,6 +61,10 @@ impl Machine {
             if durable.subscription.is_rename_record() {
                 continue;
             }
+            if durable.subscription.is_queue_state() {
+                machine.recover_queue_state(&durable.subscription);
+                continue;
+            }
             if durable.subscription.is_virtual_queue() {
                 if let Ok(queue) = Destination::queue(&durable.subscription.name) {
                     machine.destinations.recover_consumer_queue(queue, durable.selector.as_deref());

@@ -423,7 +423,7 @@ impl Machine {
         };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
-        let at = key.at(queue.push(message, reason));
+        let at = key.at(queue.push(message, reason, self.context.now()));
         if let Some(charge) = store_charge {
             queue.keep_store_charge(at.position, charge);
         }

@@ -4,7 +4,7 @@
 //! destinations and clients, and must never depend on the length of a backlog. The destinations are
 //! described one at a time, so that the caller can release the lock in between.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use corriere_core::{Destination, Timestamp};
@@ -15,39 +15,64 @@ use crate::admin::status::{
 use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
-use crate::machine::ids::Target;
-use crate::machine::queue::Queue;
+use crate::machine::ids::{QueueKey, Target};
+use crate::machine::queue::{AgeProbe, Queue};
 use crate::machine::state::Machine;
 
+/// What the blocked sends and the transactions hold up. It is collected once for all destinations.
+#[derive(Debug)]
+pub(crate) struct Holds {
+    blocked_sends: BTreeMap<Destination, usize>,
+    /// Queues with messages in a transaction, each with whether that transaction is prepared.
+    transacted: BTreeSet<(QueueKey, bool)>,
+}
+
 impl Machine {
-    /// Returns the state of the broker, without its destinations.
+    /// Returns the state of the broker, without its destinations and its disk usage.
     pub(crate) fn summary(&self) -> BrokerStatus {
         BrokerStatus {
             memory_used: self.cache.used(),
             memory_limit: self.cache.limit(),
             store_full: self.admission.store_full_reason().map(str::to_owned),
+            store: None,
+            temp_storage: None,
             connections: self.clients.connection_count(),
             destinations: Vec::new(),
         }
     }
 
-    /// Returns the number of blocked sends for each destination that has any.
-    pub(crate) fn blocked_sends(&self) -> BTreeMap<Destination, usize> {
+    pub(crate) fn holds(&self) -> Holds {
         let mut blocked = BTreeMap::new();
         for (address, count) in self.admission.blocked_counts() {
             for recipient in self.destinations.recipients(address) {
                 *blocked.entry(recipient).or_default() += count;
             }
         }
-        blocked
+        Holds { blocked_sends: blocked, transacted: self.transactions.held_queues() }
     }
 
-    /// Returns the state of a destination, or `None` if it does not exist. `blocked` is the result of
-    /// [`Machine::blocked_sends`].
+    /// Returns the store reads that would bring the age of a destination's oldest message up to date.
+    pub(crate) fn age_probes(&self, destination: &Destination) -> Vec<AgeProbe> {
+        match self.destinations.find(destination) {
+            Some(target) if !is_internal(destination) => {
+                self.destinations.queues_of(target).filter_map(Queue::age_probe).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Records the result of a probe. It affects only monitoring, so it needs no step.
+    pub(crate) fn end_age_probe(&self, probe: &AgeProbe, sent: Option<Timestamp>) {
+        if let Some(queue) = self.destinations.queue(probe.queue) {
+            queue.end_age_probe(probe.version, sent);
+        }
+    }
+
+    /// Returns the state of a destination, or `None` if it does not exist.
     pub(crate) fn destination_status(
         &self,
         destination: &Destination,
-        blocked: &BTreeMap<Destination, usize>,
+        holds: &Holds,
         now: Timestamp,
     ) -> Option<DestinationStatus> {
         if is_internal(destination) {
@@ -60,7 +85,9 @@ impl Machine {
             is_dead_letter_queue: false,
             consumers: 0,
             memory_used: self.cache.used_by(target),
-            blocked_sends: blocked.get(destination).copied().unwrap_or(0),
+            blocked_sends: holds.blocked_sends.get(destination).copied().unwrap_or(0),
+            is_paused: false,
+            oldest_message_age: None,
             wait_reasons: Vec::new(),
         };
         for queue in self.destinations.queues_of(target) {
@@ -68,7 +95,10 @@ impl Machine {
             let consumers: Vec<_> = consumers.filter(|consumer| !consumer.is_closed()).collect();
             status.consumers += consumers.len();
             status.is_dead_letter_queue = queue.policy().is_dlq;
-            for reason in wait_reasons(queue, &consumers, now) {
+            status.is_paused = queue.is_paused();
+            let age = queue.oldest_arrival().map(|arrival| now.since(arrival));
+            status.oldest_message_age = status.oldest_message_age.max(age);
+            for reason in wait_reasons(queue, &consumers, holds, now) {
                 if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
                     status.wait_reasons.push(reason);
                 }
@@ -117,16 +147,36 @@ impl Machine {
     }
 }
 
-/// Returns the reasons why the messages of `queue` have not been dispatched to its open `consumers`.
-fn wait_reasons(queue: &Queue, consumers: &[&Consumer], now: Timestamp) -> Vec<WaitReason> {
+/// Returns the reasons why the messages of `queue`, whose open consumers are `consumers`, have not been consumed.
+fn wait_reasons(queue: &Queue, consumers: &[&Consumer], holds: &Holds, now: Timestamp) -> Vec<WaitReason> {
     let (backlog, dispatcher) = (queue.backlog(), queue.dispatcher());
-    let delay = backlog.next_redelivery(now).map(|until| WaitReason::RedeliveryDelay { until });
-    let lacks_credit = |it: &&Consumer| it.credit() == 0 && dispatcher.lacks_credit(it.key(), backlog);
-    let dispatch = match backlog.first_ready() {
-        None => None,
-        Some(_) if consumers.is_empty() => Some(WaitReason::NoConsumer),
-        Some(_) if consumers.iter().any(lacks_credit) => Some(WaitReason::PrefetchFull),
-        Some(first) => dispatcher.is_unmatched(first).then_some(WaitReason::UnmatchedSelector),
-    };
-    delay.into_iter().chain(dispatch).collect()
+    let mut reasons =
+        Vec::from_iter(backlog.next_redelivery(now).map(|until| WaitReason::RedeliveryDelay { until }));
+    if queue.is_paused() {
+        reasons.push(WaitReason::Paused);
+    } else if let Some(first) = backlog.first_ready() {
+        if consumers.is_empty() {
+            reasons.push(WaitReason::NoConsumer);
+        } else if consumers.iter().any(|it| it.credit() == 0 && dispatcher.lacks_credit(it.key(), backlog)) {
+            reasons.push(WaitReason::PrefetchFull);
+        } else if dispatcher.is_unmatched(first) {
+            reasons.push(WaitReason::UnmatchedSelector);
+        }
+        if backlog.is_held_by_group(first)
+            && !dispatcher.is_unmatched(first)
+            && consumers.iter().any(|it| it.has_demand())
+        {
+            reasons.push(WaitReason::BlockedGroup);
+        }
+    }
+    if holds.transacted.contains(&(queue.key(), false)) {
+        reasons.push(WaitReason::OpenTransaction);
+    }
+    if holds.transacted.contains(&(queue.key(), true)) {
+        reasons.push(WaitReason::PreparedBranch);
+    }
+    if reasons.is_empty() && queue.stats().in_flight > 0 {
+        reasons.push(WaitReason::Unacknowledged);
+    }
+    reasons
 }

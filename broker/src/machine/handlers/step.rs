@@ -462,6 +462,11 @@ impl Machine {
                 OnStored::Record(record) => self.on_record_stored(*record, outcome),
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
                 OnStored::MailboxResumed { mailbox, request } => self.confirm_resumed(mailbox, request),
+                OnStored::Pause { queue, is_paused } => {
+                    if outcome.is_ok() {
+                        self.set_paused(queue, is_paused);
+                    }
+                }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {
                     self.clients.confirm_after_dispatch(consumer, request);

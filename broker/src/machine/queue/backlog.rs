@@ -14,9 +14,9 @@ use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
 
 use super::entry::{Entry, EntryState};
-use super::groups::{Groups, Skipped};
+use super::groups::{Access, Groups, Skipped};
 use super::last_values::LastValues;
-use super::pages::Pages;
+use super::pages::{MAX_PAGE_SPAN, Pages};
 use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
@@ -209,6 +209,29 @@ impl Backlog {
     /// Returns the first entry in memory at or after `from`.
     pub(crate) fn next_resident(&self, from: Position) -> Option<(Position, &Entry)> {
         self.entries.iter_from(from).next()
+    }
+
+    /// Returns the position of the oldest message of each priority, in any state.
+    pub(super) fn heads(&self) -> impl Iterator<Item = Position> {
+        let first = move |from| self.pages.first_before(from, self.entries.next_key(from));
+        std::iter::successors(first(Position::MIN), move |head| first(head.end_of_band().successor()))
+    }
+
+    /// Returns a range in the store that starts with the recovered, unloaded message at `position`.
+    pub(super) fn recovered_range(&self, position: Position, recipient: Recipient) -> ScanRange {
+        let priority = if self.is_prioritized { position.priority() } else { None };
+        // A recovered message has the same number in the queue and in the store, but its page may have gaps.
+        ScanRange {
+            recipient,
+            priority,
+            sequences: position.sequence()..=position.sequence() + MAX_PAGE_SPAN - 1,
+        }
+    }
+
+    /// Returns whether the message at `position` belongs to a group that is assigned or awaits a redelivery.
+    pub(crate) fn is_held_by_group(&self, position: Position) -> bool {
+        let group = self.get(position).and_then(|entry| entry.group);
+        group.is_some_and(|group| self.groups.access(group) != Access::Any)
     }
 
     pub(crate) fn first_ready(&self) -> Option<Position> {

@@ -116,6 +116,8 @@ pub(crate) struct Dispatcher {
     stalled: BTreeSet<ConsumerKey>,
     /// Whether the queue is scheduled for dispatch.
     is_scheduled: bool,
+    /// Whether an operator has paused the queue, which locks out all consumers.
+    is_paused: bool,
 }
 
 impl Dispatcher {
@@ -190,7 +192,7 @@ impl Dispatcher {
     /// cursors are lost.
     pub(super) fn shrink(&mut self) {
         if self.members.is_empty() {
-            *self = Self { is_scheduled: self.is_scheduled, ..Self::default() };
+            *self = Self { is_scheduled: self.is_scheduled, is_paused: self.is_paused, ..Self::default() };
         }
     }
 
@@ -204,7 +206,16 @@ impl Dispatcher {
     }
 
     fn is_locked_out(&self, key: ConsumerKey) -> bool {
-        self.exclusive_consumer().is_some_and(|exclusive| exclusive != key)
+        self.is_paused || self.exclusive_consumer().is_some_and(|exclusive| exclusive != key)
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(crate) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+        self.refresh_eligibility();
     }
 
     fn refresh_eligibility(&mut self) {

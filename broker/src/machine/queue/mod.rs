@@ -3,6 +3,7 @@
 //! All additions to and removals from the backlog go through [`Queue`], so that the message counters always
 //! balance: messages added = messages removed + messages pending.
 
+mod arrivals;
 mod backlog;
 mod browsed;
 mod cursor;
@@ -22,6 +23,8 @@ use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
 
+pub(crate) use arrivals::AgeProbe;
+use arrivals::Arrivals;
 pub use backlog::BrowseCursor;
 pub(crate) use backlog::{Backlog, MAX_LOADS};
 pub use browsed::BrowsedMessage;
@@ -90,6 +93,10 @@ pub(crate) struct Queue {
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
+    /// Whether the store may hold a placeholder subscription that describes this queue.
+    has_placeholder: bool,
+    /// `None` while the queue has neither messages nor consumers.
+    arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
     /// The sequence number that the store assigned to this queue's newest stored message. `None` after
     /// `forget_store_sequence` is called.
@@ -130,6 +137,8 @@ impl Queue {
             charged_bytes: 0,
             usage: Usage::default(),
             is_closed: false,
+            has_placeholder: false,
+            arrivals: None,
             last_store_sequence: Some(0),
             dispatcher: Dispatcher::default(),
             stats: DestinationStats::default(),
@@ -300,6 +309,52 @@ impl Queue {
         self.is_closed
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.dispatcher.is_paused()
+    }
+
+    pub(crate) fn has_placeholder(&self) -> bool {
+        self.has_placeholder
+    }
+
+    pub(crate) fn note_placeholder(&mut self) {
+        self.has_placeholder = true;
+    }
+
+    /// Returns when the oldest message arrived, or `None` if the queue is empty.
+    pub(crate) fn oldest_arrival(&self) -> Option<Timestamp> {
+        let arrivals = self.arrivals.as_ref()?;
+        arrivals.time_of(self.backlog.heads().map(Position::sequence).min()?)
+    }
+
+    /// Returns the reads that would bring [`Queue::oldest_arrival`] up to date, if it needs any.
+    pub(crate) fn age_probe(&self) -> Option<AgeProbe> {
+        let arrivals = self.arrivals.as_ref()?;
+        let heads: Vec<_> = self.backlog.heads().filter(|it| arrivals.is_recovered(*it)).collect();
+        let version = heads.iter().fold(0_u64, |sum, it| sum.wrapping_add(u64::from(*it)));
+        if heads.is_empty() || arrivals.is_probed(version) {
+            return None;
+        }
+        let mut probe =
+            AgeProbe { queue: self.key, version, known: Vec::new(), messages: Vec::new(), pages: Vec::new() };
+        for head in heads {
+            match self.backlog.get(head) {
+                Some(entry) => match entry.body() {
+                    Some(body) => probe.known.push(body.headers().timestamp),
+                    None => probe.messages.push(entry.message().id()),
+                },
+                None => probe.pages.push(self.backlog.recovered_range(head, self.addressee[0].recipient())),
+            }
+        }
+        Some(probe)
+    }
+
+    pub(crate) fn end_age_probe(&self, version: u64, sent: Option<Timestamp>) {
+        if let Some(arrivals) = &self.arrivals {
+            arrivals.end_probe(version, sent);
+        }
+    }
+
     /// Returns whether the queue's persistent messages are written to the store.
     pub(crate) fn is_persistent(&self) -> bool {
         !matches!(self.kind, QueueKind::NonDurable(..)) && !self.destination.is_temporary()
@@ -315,7 +370,12 @@ impl Queue {
     }
 
     /// Appends a message that is ready for dispatch, and updates the statistics.
-    pub(crate) fn push(&mut self, message: Arc<MessageRef>, reason: EnqueueReason) -> Position {
+    pub(crate) fn push(
+        &mut self,
+        message: Arc<MessageRef>,
+        reason: EnqueueReason,
+        now: Timestamp,
+    ) -> Position {
         match reason {
             EnqueueReason::Sent => {
                 self.stats.enqueued += 1;
@@ -332,6 +392,7 @@ impl Queue {
             entry.store_sequence = *last;
         }
         let position = self.backlog.push(entry);
+        self.arrivals.get_or_insert_default().record(position.sequence(), now);
         self.index_job(position);
         position
     }
@@ -377,6 +438,9 @@ impl Queue {
         let entries = messages.iter().map(|message| Entry::recovered(message, target, now));
         let positions = self.backlog.recover(pages, entries, last_sequence);
         self.stats.recovered = self.backlog.len();
+        if self.backlog.len() > 0 {
+            self.arrivals = Some(Box::new(Arrivals::recovered(last_sequence, now)));
+        }
         positions.iter().for_each(|position| self.index_job(*position));
         if let Some(ids) = &mut self.job_ids {
             ids.add_unread_pages(self.backlog.pages().keys());
@@ -467,6 +531,10 @@ impl Queue {
             let has_consumers = self.dispatcher.consumers().next().is_some();
             self.backlog.shrink(has_consumers);
             self.dispatcher.shrink();
+            match &mut self.arrivals {
+                Some(arrivals) if has_consumers => arrivals.clear(),
+                _ => self.arrivals = None,
+            }
         }
     }
 
