@@ -39,6 +39,8 @@ pub(crate) struct Context {
     pub(crate) disk: DiskGauge,
     pub(crate) leases: Leases,
     pub(crate) turns: Turns,
+    /// Held by the backup that is in progress.
+    pub(crate) backup_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Context {

@@ -89,6 +89,7 @@ impl AdminServer {
             disk: DiskGauge::default(),
             leases: Leases::default(),
             turns: Turns::new(),
+            backup_turn: Arc::default(),
         };
         let (stop, stopped) = oneshot::channel();
         Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, Arc::new(context), stopped)) })

@@ -17,6 +17,7 @@ use crate::admin::status::{
 use crate::admin::subscriptions::DurableSubscription;
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
 use crate::config::BrokerConfig;
+use crate::journal::backup::{Backup, BackupError};
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
 use crate::store::{LifetimeStats, MessageStore, StoreError, SubscriptionName};
@@ -112,6 +113,15 @@ impl Broker {
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerStatus> {
         self.0.query(crate::machine::Machine::consumers)
+    }
+
+    /// Begins a consistent backup of the store, for the admin API. This method blocks.
+    ///
+    /// # Errors
+    /// Fails if the store has failed, or is not a journal.
+    #[doc(hidden)]
+    pub fn backup(&self) -> Result<Backup, BackupError> {
+        self.0.backup()
     }
 
     /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.

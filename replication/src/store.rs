@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::{fmt, slice};
 
+use corriere_broker::journal::backup::{Backup, BackupError};
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{
@@ -15,7 +16,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use crate::error::{Error, Failure};
-use crate::storage::registers;
+use crate::storage::{in_flight, registers};
 use crate::types::Proposal;
 
 /// The size at which a log entry takes no further batch, in bytes.
@@ -331,6 +332,15 @@ impl MessageStore for ReplicatedStore {
 
     fn report_reserve(&self) {
         self.0.state.lock().reports_reserve = true;
+    }
+
+    fn backup(&self) -> Result<Backup, BackupError> {
+        let (journal, end) = (&self.0.journal, self.0.state.lock().end.clone());
+        if let Some(error) = end {
+            return Err(error.into());
+        }
+        // The journal has only committed entries, and has every batch that has completed.
+        Ok(journal.backup_with(&in_flight(journal)?)?)
     }
 
     fn close(&self) -> Result<(), StoreError> {

@@ -14,7 +14,8 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
-    Incomplete, backup, broker, messages, operations, perf, resources, scheduled, store, transactions, user,
+    Incomplete, backup, broker, export, messages, operations, perf, resources, scheduled, store,
+    transactions, user,
 };
 use crate::terminal::Terminal;
 
@@ -65,10 +66,14 @@ enum Command {
     Retry(operations::Selection),
     /// List or cancel scheduled messages.
     Scheduled(scheduled::Options),
+    /// Write a consistent backup of a running broker or cluster to a file.
+    Backup(backup::Backup),
+    /// Replace the message store of a stopped broker with a backup.
+    Restore(backup::Restore),
     /// Write the queues and durable subscriptions of a running broker to a file.
-    Export(backup::Export),
+    Export(export::Export),
     /// Add the contents of an exported file to a running broker.
-    Import(backup::Import),
+    Import(export::Import),
     /// Inspect or repair the message store of a stopped broker.
     #[command(subcommand, after_help = store::AFTER_HELP)]
     Store(store::Command),
@@ -108,6 +113,8 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
         Command::Move(command) => command.run(terminal),
         Command::Retry(selection) => selection.retry(terminal),
         Command::Scheduled(options) => options.run(terminal),
+        Command::Backup(command) => command.run(terminal),
+        Command::Restore(command) => command.run(terminal),
         Command::Export(command) => command.run(terminal),
         Command::Import(command) => command.run(terminal),
         Command::Store(command) => command.run(terminal),

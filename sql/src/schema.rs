@@ -12,6 +12,8 @@ pub(crate) struct Schema {
     /// The statements of each version, in the syntax of [`Dialect::sql`]. They must be idempotent, because
     /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX`, `upgrade` ignores the
     /// duplicate-name error.
+    ///
+    /// A released version never changes. Append another one, also if only the encoding of a column changes.
     pub(crate) versions: &'static [&'static [&'static str]],
 }
 

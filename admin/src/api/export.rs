@@ -1,4 +1,4 @@
-//! The endpoint that streams a backup of queues and durable subscriptions.
+//! The endpoint that streams an export of queues and durable subscriptions.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use axum::BoxError;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::{DurableSubscription, QueueCursor};
+use corriere_broker::{BranchState, DurableSubscription, QueueCursor};
 use corriere_core::Destination;
 use corriere_net::security::Permission;
 
@@ -19,8 +19,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Exports queues and durable subscriptions with their pending messages, as one JSON record per line.
 ///
-/// The export does not remove messages and omits temporary destinations. If a message cannot be read, the
-/// response is aborted before its `end` record.
+/// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
+/// XA branches, which only a backup contains. If a message cannot be read, the response is aborted before its `end` record.
 #[utoipa::path(
     get, path = "/export", tag = "backup",
     params(DestinationQuery),
@@ -65,8 +65,12 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
         broker: broker.name().to_owned(),
         time: caller.context.now().0,
     };
-    let exporter =
-        Exporter { caller, header: Some(header), sections, cursor: None, messages: 0, is_finished: false };
+    let mut preamble = VecDeque::from([header]);
+    let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
+    if prepared > 0 {
+        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64 });
+    }
+    let exporter = Exporter { caller, preamble, sections, cursor: None, messages: 0, is_finished: false };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
@@ -84,7 +88,8 @@ pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefi
 /// Produces the records of an export on demand, so that a slow client does not make the broker buffer them.
 struct Exporter {
     caller: Caller,
-    header: Option<Record>,
+    /// The records that precede the first section.
+    preamble: VecDeque<Record>,
     /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
     /// section and a cursor over the section's messages.
     sections: VecDeque<(Record, QueueCursor)>,
@@ -107,8 +112,8 @@ impl Exporter {
     }
 
     async fn next_record(&mut self) -> Result<Record, BoxError> {
-        if let Some(header) = self.header.take() {
-            return Ok(header);
+        if let Some(record) = self.preamble.pop_front() {
+            return Ok(record);
         }
         if let Some(cursor) = &mut self.cursor
             && let Some(result) = cursor.next().await

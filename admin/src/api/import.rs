@@ -100,6 +100,7 @@ impl Importer {
             Record::Header { version, .. } => {
                 return Err(ApiError::bad_request(format!("unsupported export version {version}")));
             }
+            Record::Omitted { prepared_branches } => caller.audit.add("omitted_branches", prepared_branches),
             Record::Queue { name } => {
                 let queue = Destination::queue(&name)?;
                 caller.broker().create_destination(&queue).await?;

@@ -1,6 +1,7 @@
 //! The routes of the admin API. The OpenAPI document is generated from the route declarations. Each handler's
 //! doc comment becomes the description of the corresponding OpenAPI operation.
 
+mod backup;
 mod browse;
 mod clients;
 mod cluster;
@@ -84,6 +85,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(transactions::commit_transaction))
         .routes(routes!(transactions::roll_back_transaction))
         .routes(routes!(transactions::forget_transaction))
+        .routes(routes!(backup::backup))
         .routes(routes!(export::export))
         .routes(routes!(import::import));
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())

@@ -24,6 +24,11 @@ pub enum Record {
         /// The time at which the export started, in milliseconds since the Unix epoch.
         time: u64,
     },
+    /// Warns that the broker had prepared XA branches. The export has neither them nor the messages that they sent.
+    Omitted {
+        /// The number of prepared branches in the whole broker when the export started.
+        prepared_branches: u64,
+    },
     /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {
         /// The queue name.

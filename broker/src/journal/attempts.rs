@@ -6,7 +6,7 @@
 //! hold a [`DispatchMark`]. Empty, torn and corrupt slots are ignored. See `docs/journal-format.md` for the
 //! layout of a slot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,6 +36,24 @@ pub struct InFlight {
     pub dispatched: BTreeSet<StoredId>,
 }
 
+impl InFlight {
+    /// Returns the contents of an attempts file with these records.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut marks = BTreeMap::<u64, u128>::new();
+        for StoredId(id) in &self.dispatched {
+            *marks.entry(id / 128 * 128).or_default() |= 1_u128 << (id % 128);
+        }
+        let mut slots = vec![[0; SLOT_BYTES]; 2 * self.attempts.len().max(marks.len())];
+        for (index, attempt) in self.attempts.iter().enumerate() {
+            slots[2 * index] = encode(attempt.stored, attempt.delivery, 0);
+        }
+        for (index, (first, bits)) in marks.into_iter().enumerate() {
+            slots[2 * index + 1] = encode(StoredId(first), 0, bits);
+        }
+        slots.into_flattened()
+    }
+}
+
 impl AttemptsFile {
     /// Opens or creates the attempts file. Returns the file and the delivery attempts that it contains.
     pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
@@ -50,6 +68,11 @@ impl AttemptsFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(InFlight::default()),
             opened => read(&*opened?),
         }
+    }
+
+    /// Returns the current records.
+    pub(super) fn in_flight(&self) -> io::Result<InFlight> {
+        read(&*self.file)
     }
 
     /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not fsync.

@@ -72,6 +72,10 @@ impl DirLock {
         )))
     }
 
+    pub(crate) fn is_released(&self) -> bool {
+        self.locks.lock().is_empty()
+    }
+
     pub(crate) fn release(&self) {
         self.locks.lock().clear();
     }

@@ -6,8 +6,16 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, process};
 
 use super::error::OpenError;
+use super::format::STORE_VERSION;
 use super::format::batch::MAX_SEGMENT_BYTES;
-use crate::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
+use super::replacement::Replacement;
+use crate::fs::{
+    DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode, is_full, is_out_of_handles,
+};
+
+/// The start of the name of the empty file that records a directory's [`STORE_VERSION`]. Unlike contents, a name
+/// cannot be torn and needs no space.
+const FORMAT_PREFIX: &str = "format-";
 
 /// A broker's data directory.
 #[derive(Clone, Debug)]
@@ -40,6 +48,39 @@ impl Directory {
     /// Returns the path of the repair-in-progress marker file.
     pub(crate) fn repair_marker(&self) -> PathBuf {
         self.root.join("unfinished-repair")
+    }
+
+    /// Returns the replacement of this store with a backup.
+    pub(crate) fn restoration<'a>(&'a self, files: &'a dyn FileSystem) -> Replacement<'a> {
+        Replacement::new(files, &self.root, "unfinished-restore")
+    }
+
+    /// Fails if a newer version has written to this directory. Call this before anything is written, even the lock.
+    pub(crate) fn check_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
+        // A directory that cannot be listed is new, or cannot be locked either, which gives a better error.
+        for FileEntry { name, .. } in files.list(&self.root).unwrap_or_default() {
+            if let Some(version) = name.strip_prefix(FORMAT_PREFIX)
+                && version.parse::<u64>().is_ok_and(|version| version > u64::from(STORE_VERSION))
+            {
+                let reason = format!(
+                    "written by a newer version (store format {version}, supported: {STORE_VERSION})"
+                );
+                return Err(OpenError::NewerFormat { file: self.root.clone(), reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the directory's version. A directory without the file has the first version, so the file need not be
+    /// durable, and its creation can wait for the next startup.
+    pub(crate) fn record_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
+        let path = self.root.join(format!("{FORMAT_PREFIX}{STORE_VERSION}"));
+        match files.open(&path, OpenMode::OpenOrCreate) {
+            Err(error) if !is_full(&error) && !is_out_of_handles(&error) => {
+                Err(OpenError::Io { path, error })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Fails if this directory is the incomplete output of an interrupted repair.

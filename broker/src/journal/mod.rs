@@ -6,6 +6,8 @@
 //! All I/O goes through [`FileSystem`](crate::fs::FileSystem), so that tests can simulate crashes.
 
 mod attempts;
+#[doc(hidden)]
+pub mod backup;
 mod checkpoint;
 mod dir_lock;
 mod directory;
@@ -17,6 +19,7 @@ pub mod inspect;
 mod maintenance;
 mod options;
 mod recovery;
+mod replacement;
 #[doc(hidden)]
 pub mod replica;
 mod segments;

@@ -3,15 +3,19 @@
 //! A replica is opened with [`JournalOptions::is_replica`](super::JournalOptions::is_replica). Its contents must
 //! depend only on the batches that it was given, so it never rolls back or rejects anything on its own.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::directory::Directory;
+use super::error::OpenError;
 use super::format::change::Change;
 use super::format::lsn::Lsn;
 use super::format::record::{StoredMessage, bind_to_lsn, put_record, read_change, record_at};
+pub use super::replacement::{MOVING_MARKER, Replacement, store_directories};
 use super::write::submission::Submission;
+use crate::fs::FileSystem;
 use crate::store::{StoreError, StoreOperation};
 
 /// The path of the checkpoint file, relative to the store's directory.
@@ -40,6 +44,14 @@ pub struct ExportedFile {
     pub used: u64,
     /// The length of the copy in bytes. It is padded with zeros.
     pub length: u64,
+}
+
+/// Checks that no newer version of Corriere has written to the store in `root`. Changes nothing.
+///
+/// # Errors
+/// Returns [`OpenError::NewerFormat`] if one has.
+pub fn check_format(files: &dyn FileSystem, root: &Path) -> Result<(), OpenError> {
+    Directory::new(root).check_format(files)
 }
 
 /// Appends `operations` to `out` as journal records.

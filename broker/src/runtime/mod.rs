@@ -35,6 +35,7 @@ use tracing::span::EnteredSpan;
 use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
+use crate::journal::backup::{Backup, BackupError};
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
 use crate::store::spill::SpillStore;
@@ -493,6 +494,11 @@ impl BrokerRuntime {
 
     pub(crate) fn temp_usage(&self) -> Option<DiskUsage> {
         self.spill.as_ref().map(SpillStore::usage)
+    }
+
+    /// Begins a backup of the store. This method blocks.
+    pub(crate) fn backup(&self) -> Result<Backup, BackupError> {
+        self.store.backup()
     }
 
     /// Lists the metadata of stored messages.

@@ -20,6 +20,7 @@ use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
+use crate::journal::backup::{Backup, BackupError};
 pub use crate::producers::{RecentProducers, Sequences, send_id};
 #[cfg(feature = "testing")]
 #[doc(hidden)]
@@ -36,7 +37,7 @@ pub use recovered::{
 /// Each recipient numbers its messages consecutively as they become visible to consumers: the n-th message
 /// has sequence number n. Transacted messages become visible at commit, in the order in which they were sent.
 ///
-/// Only `open` and `close` may block. A method that takes a completion callback must invoke the callback
+/// Only `open`, `backup` and `close` may block. A method that takes a completion callback must invoke the callback
 /// exactly once. The callback may run on any thread, even before the method returns.
 pub trait MessageStore: Debug + Send + Sync {
     /// Opens the store, returns its recovered state and registers `watcher` for status changes. The broker
@@ -78,6 +79,16 @@ pub trait MessageStore: Debug + Send + Sync {
     /// elsewhere need not implement it.
     fn disk_usage(&self) -> Option<DiskUsage> {
         None
+    }
+
+    /// Begins a backup that contains every completed batch. Writes continue while the backup is read.
+    ///
+    /// # Errors
+    /// Fails if the store has failed, or has no files to back up, which is the default.
+    fn backup(&self) -> Result<Backup, BackupError> {
+        Err(BackupError::Unsupported(
+            "the broker keeps its messages in memory; use `corriere export`, or set `broker.data_directory`",
+        ))
     }
 
     /// Closes the store, blocking until all submitted batches are durable.

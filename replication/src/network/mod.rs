@@ -20,7 +20,8 @@ use crate::storage::Chunk;
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};
 use crate::{ClusterStatus, Member};
 
-/// Changes whenever members of different versions can no longer replicate.
+/// Changes whenever members of different versions can no longer replicate, which includes every change of the store
+/// format. The frames, the first two requests' order and the encoding of a rejection are the same in all versions.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
 
 /// The reply to a request: its result, or the reason why it was rejected.

@@ -8,6 +8,7 @@ use corriere_net::tls::ServerTls;
 use openraft::Snapshot;
 use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -122,9 +123,15 @@ async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> 
     };
     let version: u32 = connection.read(HELLO_BYTES).await?;
     if version != PROTOCOL_VERSION {
-        let reason =
-            format!("the member uses version {PROTOCOL_VERSION} of the replication protocol, not {version}");
-        return connection.write(&Reply::<()>::Err(reason)).await.map(|()| None);
+        let reason = format!(
+            "member `{}` uses version {PROTOCOL_VERSION} of the replication protocol, but its caller uses version \
+             {version}; run the same release of Corriere on both",
+            context.options.name
+        );
+        // Closing the socket with an unread greeting could discard the reply.
+        connection.read::<IgnoredAny>(HELLO_BYTES).await?;
+        connection.write(&Reply::<()>::Err(reason.clone())).await?;
+        return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
     let hello: Hello = connection.read(HELLO_BYTES).await?;
     let verdict = check_target(context, &hello, &credentials).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use corriere_broker::fs::FileSystem;
 use corriere_broker::journal::replica::decode_operations;
-use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::journal::{InFlight, JournalOptions, JournalStore};
 use corriere_broker::store::{MessageStore, Recovered, StoreError, StoreOperation, SubscriptionName};
 use corriere_core::{Destination, Timestamp};
 use futures_util::{Stream, TryStreamExt};
@@ -92,7 +92,7 @@ impl Machine {
         let arguments = (Arc::clone(&files), options.clone(), failure.clone());
         let journal = blocking(move || {
             let (files, options, failure) = arguments;
-            snapshot::resume_install(&*files, &options.directory).map_err(Error::io)?;
+            snapshot::replacement(&*files, &options.directory).resume().map_err(Error::io)?;
             journal::open(&files, options.clone(), &options.directory, &failure)
         });
         let journal = journal.await?;
@@ -274,6 +274,12 @@ impl State {
         }
         Ok(())
     }
+}
+
+/// Returns the deliveries in progress, as a member's journal has recorded them. This function blocks.
+pub(crate) fn in_flight(journal: &JournalStore) -> Result<InFlight, StoreError> {
+    let state = State::read(&journal.contents()?).map_err(|error| StoreError::Io(error.to_string()))?;
+    Ok(registers::in_flight(&state.registers))
 }
 
 fn create_placeholder(name: &str, text: Option<Arc<str>>) -> io::Result<StoreOperation> {

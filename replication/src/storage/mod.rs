@@ -18,7 +18,9 @@ use std::sync::Arc;
 
 use corriere_broker::fs::FileSystem;
 use corriere_broker::journal::JournalOptions;
-use corriere_broker::journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY};
+use corriere_broker::journal::replica::{
+    JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories,
+};
 use corriere_broker::store::MessageStore;
 use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
@@ -27,7 +29,7 @@ use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
 pub(crate) use self::journal::blocking;
 pub(crate) use self::log::Log;
 use self::log::NodeState;
-pub(crate) use self::machine::{Machine, SnapshotData};
+pub(crate) use self::machine::{Machine, SnapshotData, in_flight};
 pub(crate) use self::snapshot::{Chunk, Incoming};
 use crate::Member;
 use crate::error::{Error, Failure};
@@ -63,6 +65,7 @@ impl Storage {
         let arguments = (Arc::clone(&files), directory.clone(), failure.clone());
         let log = blocking(move || {
             let (files, directory, failure) = arguments;
+            check_format(&*files, &directory).map_err(Error::io)?;
             // The log must not appear in the directory of a running broker, which could then not restart.
             if files.lock_directory(&directory).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             {
@@ -203,7 +206,7 @@ impl Storage {
     pub(crate) fn close_and_remove_log(&self) -> Result<(), Error> {
         self.log.close().map_err(Error::io)?;
         let (files, root) = (self.machine.files(), &self.machine.options().directory);
-        let [journal, checkpoint] = snapshot::store_directories(&log_directory(root));
+        let [journal, checkpoint] = store_directories(&log_directory(root));
         let remove = || -> io::Result<()> {
             for directory in [journal, checkpoint, log_directory(root), root.join(REPLICATION_DIRECTORY)] {
                 for file in files.list(&directory)? {

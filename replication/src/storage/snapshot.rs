@@ -1,17 +1,16 @@
 //! Copies a journal's files from the leader to another member, one chunk at a time.
 //!
-//! The receiver collects the files in `replication/incoming` and verifies them there. It then replaces its own
-//! files in two steps. A marker file names the current step, so that a restart can finish it.
+//! The receiver collects the files in `replication/incoming` and verifies them there, before they replace its own.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_broker::fs::{FileSystem, OpenMode};
 use corriere_broker::journal::JournalOptions;
 use corriere_broker::journal::replica::{
-    CHECKPOINT_PATH, Export, ExportedFile, JOURNAL_DIRECTORY, REPLICATION_DIRECTORY,
+    CHECKPOINT_PATH, Export, ExportedFile, JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, Replacement,
 };
 use corriere_broker::store::MessageStore;
 use serde::{Deserialize, Serialize};
@@ -23,8 +22,6 @@ use crate::error::{Error, Failure};
 use crate::types::SnapshotMeta;
 
 const CHUNK_BYTES: u64 = 1 << 20;
-const REMOVING_MARKER: &str = "removing-old-store";
-pub(super) const MOVING_MARKER: &str = "moving-new-store";
 
 /// A part of a file.
 #[derive(Serialize, Deserialize)]
@@ -100,18 +97,12 @@ impl Incoming {
         options: JournalOptions,
         turn: OwnedMutexGuard<()>,
     ) -> io::Result<Self> {
-        // After a failed installation, the files are the node's only store. Its restart finishes the installation.
-        for marker in [REMOVING_MARKER, MOVING_MARKER] {
-            if has_marker(&*files, &options.directory, marker)? {
-                return Err(io::Error::other("the installation of the previous snapshot is unfinished"));
-            }
-        }
-        remove_store(&*files, &incoming_directory(&options.directory))?;
+        replacement(&*files, &options.directory).prepare()?;
         Ok(Self { files, options, _turn: turn })
     }
 
     pub(crate) async fn write(&self, Chunk { name, file_length, offset, data }: Chunk) -> io::Result<()> {
-        let directory = incoming_directory(&self.options.directory);
+        let directory = replacement(&*self.files, &self.options.directory).incoming();
         let path = match name {
             None => directory.join(CHECKPOINT_PATH),
             Some(name) if Path::new(&name).file_name() == Some(name.as_ref()) => {
@@ -135,7 +126,7 @@ impl Incoming {
     /// Opens the copy, reads every message, and checks that the copy is the snapshot `meta`.
     pub(crate) async fn verify(&self, meta: &SnapshotMeta) -> Result<(), Error> {
         let (files, mut options) = (Arc::clone(&self.files), self.options.clone());
-        let directory = incoming_directory(&options.directory);
+        let directory = replacement(&*files, &options.directory).incoming();
         options.directory.clone_from(&directory);
         let journal =
             blocking(move || journal::open(&files, options.clone(), &options.directory, &Failure::default()));
@@ -150,61 +141,11 @@ impl Incoming {
 
     /// Replaces the node's journal, which must be closed, with the verified copy. This method blocks.
     pub(super) fn install(self) -> io::Result<()> {
-        let (files, root) = (&*self.files, &self.options.directory);
-        for directory in store_directories(&incoming_directory(root)) {
-            files.sync_directory(&directory)?;
-        }
-        let markers = root.join(REPLICATION_DIRECTORY);
-        files.open(&markers.join(REMOVING_MARKER), OpenMode::OpenOrCreate)?;
-        files.sync_directory(&markers)?;
-        resume_install(files, root)
+        replacement(&*self.files, &self.options.directory).commit()
     }
 }
 
-/// Finishes the installation of a snapshot, if one has begun. This function blocks.
-pub(super) fn resume_install(files: &dyn FileSystem, root: &Path) -> io::Result<()> {
-    let markers = root.join(REPLICATION_DIRECTORY);
-    if has_marker(files, root, REMOVING_MARKER)? {
-        remove_store(files, root)?;
-        files.rename(&markers.join(REMOVING_MARKER), &markers.join(MOVING_MARKER))?;
-        files.sync_directory(&markers)?;
-    }
-    if has_marker(files, root, MOVING_MARKER)? {
-        for (from, to) in store_directories(&incoming_directory(root)).iter().zip(store_directories(root)) {
-            for file in files.list(from)? {
-                files.rename(&from.join(&file.name), &to.join(&file.name))?;
-            }
-            files.sync_directory(&to)?;
-            files.sync_directory(from)?;
-        }
-        files.remove(&markers.join(MOVING_MARKER))?;
-        files.sync_directory(&markers)?;
-    }
-    Ok(())
-}
-
-fn has_marker(files: &dyn FileSystem, root: &Path, marker: &str) -> io::Result<bool> {
-    Ok(files.list(&root.join(REPLICATION_DIRECTORY))?.iter().any(|file| file.name == marker))
-}
-
-/// Leaves the directories of a store empty.
-fn remove_store(files: &dyn FileSystem, root: &Path) -> io::Result<()> {
-    for directory in store_directories(root) {
-        files.create_directory(&directory)?;
-        for file in files.list(&directory)? {
-            files.remove(&directory.join(file.name))?;
-        }
-        files.sync_directory(&directory)?;
-    }
-    Ok(())
-}
-
-fn incoming_directory(root: &Path) -> PathBuf {
-    root.join(REPLICATION_DIRECTORY).join("incoming")
-}
-
-pub(super) fn store_directories(root: &Path) -> [PathBuf; 2] {
-    let mut checkpoint = root.join(CHECKPOINT_PATH);
-    checkpoint.pop();
-    [root.join(JOURNAL_DIRECTORY), checkpoint]
+/// Returns the replacement of the journal in `root` with a snapshot.
+pub(super) fn replacement<'a>(files: &'a dyn FileSystem, root: &'a Path) -> Replacement<'a> {
+    Replacement::new(files, root, REPLICATION_DIRECTORY)
 }

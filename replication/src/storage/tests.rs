@@ -2,7 +2,7 @@
 
 use corriere_broker::fs::{CrashMode, OpenMode, SimFileSystem};
 use corriere_broker::journal::inspect::repair;
-use corriere_broker::journal::replica::encode_operations;
+use corriere_broker::journal::replica::{MOVING_MARKER, encode_operations};
 use corriere_broker::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 use corriere_core::{ConnectionId, Destination, Message};
 use openraft::storage::RaftLogStorageExt;
@@ -121,7 +121,7 @@ async fn next_snapshot_does_not_replace_the_files_of_an_unfinished_installation(
     let files = SimFileSystem::new();
     let storage = founded(&files).await;
     drop(storage.machine.receive().await.unwrap());
-    let marker = options().directory.join(REPLICATION_DIRECTORY).join(snapshot::MOVING_MARKER);
+    let marker = options().directory.join(REPLICATION_DIRECTORY).join(MOVING_MARKER);
     files.open(&marker, OpenMode::OpenOrCreate).unwrap();
     assert!(storage.machine.receive().await.is_err());
 }

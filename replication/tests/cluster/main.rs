@@ -17,4 +17,5 @@ mod history;
 mod random;
 mod scenarios;
 mod simulation;
+mod versions;
 mod workload;

@@ -1,107 +1,119 @@
-//! `corriere export` and `corriere import`.
+//! `corriere backup` and `corriere restore`.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::io::{self, BufReader, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use anyhow::{Context, Result, bail, ensure};
-use corriere_admin::model::{ImportResult, Record};
+use anyhow::{Context, Result, ensure};
+use corriere_broker::fs::{Disk, FileSystem};
+use corriere_broker::journal::backup;
+use corriere_broker::journal::replica::CHECKPOINT_PATH;
 use serde_json::json;
 use tempfile::NamedTempFile;
-use ureq::SendBody;
 use ureq::http::Method;
 
-use crate::api::{Endpoint, parse, query};
+use super::broker::{load_configuration, set_data_directory};
+use crate::api::Endpoint;
 use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Export {
-    /// The file to write the export to.
+pub(crate) struct Backup {
+    /// The file to write the backup to, or `-` for standard output.
     file: PathBuf,
-    /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
-    #[arg(long)]
-    destination: Option<String>,
     #[command(flatten)]
     endpoint: Endpoint,
 }
 
-impl Export {
+impl Backup {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let name = self.file.display();
-        if let Ok(existing) = self.file.symlink_metadata() {
-            ensure!(existing.is_file(), "cannot export to {name}: it is not a regular file");
+        if self.file == Path::new("-") {
+            ensure!(!io::stdout().is_terminal(), "a backup is binary; redirect the output or name a file");
+            return self.download(io::stdout().lock());
+        }
+        let (name, path) = (self.file.display(), std::path::absolute(&self.file)?);
+        if let Ok(existing) = path.symlink_metadata() {
+            ensure!(existing.is_file(), "cannot back up to {name}: it is not a regular file");
             terminal.confirm(&format!("overwrite {name}"))?;
         }
-        let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
-        let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
-        let messages =
-            save(body.into_reader(), &self.file).with_context(|| format!("cannot export to {name}"))?;
-        terminal.print(&json!({ "messages": messages }), format!("Exported {messages} message(s) to {name}."))
+        // A failed backup must not replace an earlier one.
+        let (directory, failure) = (path.parent().unwrap_or(&path), || format!("cannot write {name}"));
+        let mut temporary = NamedTempFile::new_in(directory).with_context(failure)?;
+        self.download(&mut temporary)?;
+        temporary.as_file().sync_all().with_context(failure)?;
+        let bytes = temporary.persist(&path).with_context(failure)?.metadata()?.len();
+        Disk.sync_directory(directory).with_context(failure)?;
+        terminal.print(&json!({ "bytes": bytes }), format!("Wrote a backup of {bytes} bytes to {name}."))
+    }
+
+    /// Copies a backup to `output`, and checks that it is complete.
+    fn download(&self, mut output: impl Write) -> Result<()> {
+        let body = self.endpoint.client()?.request(Method::POST, "backup", Vec::<u8>::new())?;
+        let input = progress("Backing up", body.content_length()).wrap_read(body.into_reader());
+        backup::check(Tee { input, output: &mut output })
+            .context("the backup is incomplete; the broker's log has the reason if it gave up")?;
+        Ok(output.flush()?)
     }
 }
 
-/// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
-/// replaces an earlier backup. Returns the number of exported messages.
-fn save(export: impl Read, path: &Path) -> Result<u64> {
-    let path = std::path::absolute(path)?;
-    let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
-    io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
-    let messages = verify(temporary.as_file())?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
-    Ok(messages)
+/// A reader that also writes what it reads to `output`.
+struct Tee<R, W> {
+    input: R,
+    output: W,
+}
+
+impl<R: Read, W: Write> Read for Tee<R, W> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.output.write_all(&buffer[..count])?;
+        Ok(count)
+    }
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Import {
-    /// A file written by `corriere export`.
+pub(crate) struct Restore {
+    /// A file written by `corriere backup`, or `-` for standard input.
     file: PathBuf,
-    #[command(flatten)]
-    endpoint: Endpoint,
+    /// The broker's configuration file, which supplies its data directory and its name.
+    #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
+    config: Option<PathBuf>,
+    /// The broker's data directory, as for `corriere broker`. Default: `data` in the current directory.
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
 }
 
-impl Import {
+impl Restore {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let failure = || format!("cannot import {}", self.file.display());
-        let mut file = File::open(&self.file).with_context(failure)?;
-        // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
-        verify(&file).with_context(failure)?;
-        file.rewind()?;
-        let api = self.endpoint.client()?;
-        // A rejected upload would appear as a broken pipe, so check the credentials with a small request.
-        api.request(Method::GET, "overview", ())?;
-        let upload =
-            SendBody::from_owned_reader(progress("Importing", Some(file.metadata()?.len())).wrap_read(file));
-        let result: ImportResult = parse(api.request(Method::POST, "import", upload).with_context(failure)?)?;
-        let ImportResult { queues, subscriptions, messages } = result;
+        let (directory, failure) = (self.directory()?, || format!("cannot restore {}", self.file.display()));
+        let (input, length): (Box<dyn Read>, _) = if self.file == Path::new("-") {
+            (Box::new(io::stdin()), None)
+        } else {
+            let file = File::open(&self.file).with_context(failure)?;
+            let length = file.metadata()?.len();
+            (Box::new(file), Some(length))
+        };
+        if directory.join(CHECKPOINT_PATH).exists() {
+            terminal.confirm(&format!("replace all messages in {}", directory.display()))?;
+        }
+        let files: Arc<dyn FileSystem> = Arc::new(Disk);
+        let input = BufReader::new(progress("Restoring", length).wrap_read(input));
+        let messages = backup::restore(&files, input, &directory).with_context(failure)?;
         terminal.print(
-            &result,
-            format!(
-                "Imported {messages} message(s) into {queues} queue(s) and {subscriptions} subscription(s)."
-            ),
+            &json!({ "messages": messages, "directory": directory }),
+            format!("Restored {messages} stored message(s) to {}.", directory.display()),
         )
     }
-}
 
-/// Checks that `file` contains a complete export, and returns the number of messages.
-fn verify(mut file: &File) -> Result<u64> {
-    file.rewind()?;
-    let reader = BufReader::new(progress("Verifying", Some(file.metadata()?.len())).wrap_read(file));
-    let mut count = 0;
-    for (line, number) in reader.lines().zip(1_u64..) {
-        match serde_json::from_str(&line?)
-            .with_context(|| format!("line {number} is not a valid export record"))?
-        {
-            Record::Message(_) => count += 1,
-            Record::End { messages } => {
-                ensure!(
-                    messages == count,
-                    "the export should contain {messages} messages but contains {count}"
-                );
-                return Ok(count);
-            }
-            _ => {}
-        }
+    /// Returns the directory in which `corriere broker` with the same options keeps its store.
+    fn directory(&self) -> Result<PathBuf> {
+        let mut document = load_configuration(self.config.as_deref())?;
+        set_data_directory(&mut document, self.data.as_deref())?;
+        let broker = document.read(&[])?.broker.context("the configuration has no `[broker]` table")?;
+        ensure!(
+            broker.store.url.is_none(),
+            "`broker.store.url` is set, so the messages are in a database; restore it with the database's own tools"
+        );
+        let directory = broker.data_directory.context("`broker.data_directory` is not set")?;
+        Ok(std::path::absolute(directory.value)?.join(broker.name))
     }
-    bail!("the export is truncated: it has no `end` record")
 }

@@ -2,7 +2,7 @@
 //! [`Application`] that has no message listeners.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 #[cfg(feature = "replication")]
 use std::sync::Arc;
 
@@ -105,13 +105,7 @@ impl Options {
     }
 
     fn document(self) -> Result<Document> {
-        // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
-        let mut document = match &self.config {
-            Some(path) => Document::from_file(path)?,
-            None => Document::new().with_environment(std::env::vars_os().filter_map(|(name, value)| {
-                Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
-            })),
-        };
+        let mut document = load_configuration(self.config.as_deref())?;
         if !self.listen.is_empty() {
             document.set("broker.listen", self.listen);
         } else if !document.contains(&["broker", "listen"]) {
@@ -150,12 +144,30 @@ impl Options {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
             let has_database = document.contains(&["broker", "store", "url"]);
             ensure!(!has_database, "--in-memory conflicts with the configured `broker.store.url`");
-        } else if self.data.is_some() || !has_directory {
-            let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
-            document.set("broker.data_directory", directory.to_str());
+        } else {
+            set_data_directory(&mut document, self.data.as_deref())?;
         }
         Ok(document)
     }
+}
+
+/// Reads the file of `--config` and the environment.
+pub(super) fn load_configuration(file: Option<&Path>) -> Result<Document> {
+    // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
+    Ok(match file {
+        Some(path) => Document::from_file(path)?,
+        None => Document::new().with_environment(std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
+        })),
+    })
+}
+
+/// Applies `--data`, or its default if no directory is configured.
+pub(super) fn set_data_directory(document: &mut Document, data: Option<&str>) -> Result<()> {
+    if data.is_some() || !document.contains(&["broker", "data_directory"]) {
+        document.set("broker.data_directory", std::path::absolute(data.unwrap_or("data"))?.to_str());
+    }
+    Ok(())
 }
 
 /// Returns a function that prints the URLs of `app`. A closed standard output does not stop the broker.

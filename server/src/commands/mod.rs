@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod broker;
 #[cfg(feature = "replication")]
 pub(crate) mod cluster;
+pub(crate) mod export;
 pub(crate) mod messages;
 pub(crate) mod operations;
 pub(crate) mod perf;

@@ -3,6 +3,7 @@
 #![cfg(unix)]
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+mod backup;
 #[cfg(feature = "replication")]
 mod cluster;
 mod commands;

@@ -24,6 +24,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use corriere_broker::journal::backup::{Backup, BackupError};
 use corriere_broker::store::{
     AttemptLog, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback,
     ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
@@ -157,6 +158,13 @@ impl MessageStore for SqlStore {
         }
         state.scans.push_back((range, completion));
         self.pipeline.wake_reader.notify_one();
+    }
+
+    fn backup(&self) -> Result<Backup, BackupError> {
+        Err(BackupError::Unsupported(
+            "the broker keeps its messages in a database; take a consistent backup with the database's own tools, \
+             such as `pg_dump`, `mysqldump --single-transaction` or SQLite's `.backup`",
+        ))
     }
 
     fn close(&self) -> Result<(), StoreError> {

@@ -83,6 +83,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("GET export?destination=GUEST.A", "", "guest"),
         ("GET export?destination=topic://NEWS", "", ""),
         ("GET export", "", ""),
+        ("POST backup", "", ""),
         ("POST import", EXPORT, ""),
         ("GET subscriptions/c/s/messages", "", ""),
         ("POST subscriptions/c/s/purge", "{}", ""),

@@ -4,6 +4,7 @@ use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
 use corriere_broker::fs::Disk;
+use corriere_broker::journal::backup::{Backup, BackupError};
 use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{
     Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient, Recovered,
@@ -108,7 +109,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    fn new(store: impl MessageStore + 'static) -> Self {
+    pub(crate) fn new(store: impl MessageStore + 'static) -> Self {
         Self { opened: store.open(Box::new(drop)).unwrap(), inner: Box::new(store) }
     }
 
@@ -156,6 +157,10 @@ impl Store {
 
     pub(crate) fn ids(&self, recipient: impl Into<Recipient>) -> Vec<u64> {
         self.list(recipient).iter().map(|message| message.stored.0).collect()
+    }
+
+    pub(crate) fn backup(&self) -> Result<Backup, BackupError> {
+        self.inner.backup()
     }
 
     #[track_caller]

@@ -6,7 +6,9 @@
 #![cfg(unix)]
 
 mod application;
+mod backups;
 mod cluster;
+mod contents;
 mod contract;
 mod harness;
 mod histories;
@@ -14,6 +16,7 @@ mod journaled;
 mod operations;
 mod outages;
 mod takeover;
+mod upgrades;
 
 use corriere_tests::databases::Database;
 

@@ -47,6 +47,7 @@ const INDEX_PAGE: u8 = 12;
 /// Record kinds at or above this value are optional: a reader skips them if it does not recognize them.
 /// Adding a record kind below this value requires a new batch format version.
 const FIRST_OPTIONAL: u8 = 128;
+const UNKNOWN_KIND: DecodeError = "unknown record kind";
 
 /// A message payload that is stored in its own file because it is too large for a journal record.
 #[derive(Debug)]
@@ -268,10 +269,18 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
         REMOVE_QUEUE => Change::RemoveQueue(read_destination(fields)?),
         FIRST_OPTIONAL.. => return Ok(Change::Unknown),
         REMOVE_SUBSCRIPTION => Change::RemoveSubscription(read_subscription(fields)?),
-        _ => return Err("unknown record kind"),
+        _ => return Err(UNKNOWN_KIND),
     };
     fields.finish()?;
     Ok(change)
+}
+
+/// Returns the record kinds that [`read_change`] decodes. It asks the decoder, so that a new kind cannot be forgotten.
+#[cfg(feature = "testing")]
+pub(crate) fn known_kinds() -> Vec<u8> {
+    let is_known =
+        |kind: &u8| !matches!(read_change(&[0, 0, *kind]), Err(UNKNOWN_KIND) | Ok(Change::Unknown));
+    (0..=u8::MAX).filter(is_known).collect()
 }
 
 /// Encodes a delivery state into `out`. Used for both journal records and checkpoint rows.

@@ -22,6 +22,10 @@ use thiserror::Error;
 pub use dump::{DumpReport, dump};
 pub use explain::explain;
 pub use repair::{RepairReport, repair};
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use verify::unused_record_kinds;
+pub(super) use verify::verify_messages;
 pub use verify::{VerifyReport, verify};
 
 use super::error::{OpenError, ScanError};

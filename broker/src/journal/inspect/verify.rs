@@ -70,6 +70,41 @@ pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyRep
     Ok(report)
 }
 
+/// Verifies the checkpoint, the index pages and every live message, but not the records that no broker would read.
+pub(crate) fn verify_messages(
+    files: &Arc<dyn FileSystem>,
+    directory: &Path,
+) -> Result<VerifyReport, InspectError> {
+    let view = DirectoryView::open(files, directory)?;
+    let (snapshot, ..) = view.state()?;
+    let mut report = VerifyReport::default();
+    report.read_messages(&view, &snapshot);
+    Ok(report)
+}
+
+/// Returns the record kinds that this version knows, but that do not occur in the journal.
+///
+/// # Errors
+/// See [`verify`].
+#[cfg(feature = "testing")]
+pub fn unused_record_kinds(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<Vec<u8>, InspectError> {
+    use crate::journal::format::record::known_kinds;
+    use crate::journal::index::reader::read_record;
+
+    let (view, mut unused) = (DirectoryView::open(files, directory)?, known_kinds());
+    let from = WalkStart { lsn: view.first_lsn(), epoch: 0, durable: Lsn(0) };
+    let walked = walk(&view.segments, from, |piece| {
+        let Piece::Intact(entries) = piece else { return };
+        for entry in entries {
+            if let Ok((record, ..)) = read_record(&view.segments, entry.lsn, entry.length, "a record") {
+                unused.retain(|kind| *kind != record[2]);
+            }
+        }
+    });
+    walked.map_err(|error| InspectError::scan(error, directory))?;
+    Ok(unused)
+}
+
 impl VerifyReport {
     fn walk(
         &mut self,

@@ -33,6 +33,7 @@ impl DirectoryView {
     /// Locks a directory and lists its files.
     pub(super) fn open(files: &Arc<dyn FileSystem>, root: &Path) -> Result<Self, InspectError> {
         let directory = Directory::new(root);
+        directory.check_format(&**files)?;
         let journal = directory.journal();
         // Check that the journal exists before locking, because locking creates a file.
         let entries = files.list(&journal).map_err(|error| match error.kind() {
@@ -45,6 +46,10 @@ impl DirectoryView {
         reject_old_format(&**files, &directory)?;
         let lock = directory.lock_read_only(&**files)?;
         directory.check_no_unfinished_repair(&**files)?;
+        if directory.restoration(&**files).is_unfinished().map_err(OpenError::io(root))? {
+            let error = io::Error::other("a restore was interrupted; start the broker to finish it");
+            return Err(OpenError::io(root)(error).into());
+        }
         directory.check_entries(&**files)?;
         let segments =
             Segments::open_read_only(Arc::clone(files), &journal, length).map_err(OpenError::io(&journal))?;

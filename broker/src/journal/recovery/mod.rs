@@ -60,9 +60,11 @@ pub(super) fn open(
     if let Some(limit) = options.store_limit.filter(|limit| *limit < minimum) {
         return Err(OpenError::LimitTooSmall { limit, minimum });
     }
+    directory.check_format(&**files)?;
     reject_old_format(&**files, &directory)?;
     let lock = directory.lock(&**files)?;
     directory.check_no_unfinished_repair(&**files)?;
+    directory.restoration(&**files).finish().map_err(OpenError::io(directory.root()))?;
     directory.check_entries(&**files)?;
     if let Some(archive) = &options.archive {
         files.create_directory(archive).map_err(OpenError::io(archive))?;
@@ -150,6 +152,7 @@ pub(super) fn open(
     // The next startup needs the marks whose flags are not in the checkpoint. Applying a slot twice is harmless.
     let settled = if flags_fit { attempts.clear() } else { attempts.sync() };
     settled.map_err(OpenError::io(&attempts_path))?;
+    directory.record_format(&**files)?;
     remove_orphans(&index, &segments).map_err(journal_error())?;
     let index = Arc::new(SharedIndex::new(index, scanned.end, Arc::clone(&segments)));
     let extent = Arc::clone(checkpoint.extent());

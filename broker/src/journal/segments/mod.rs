@@ -187,6 +187,10 @@ impl Segments {
         self.max_file_length / 4
     }
 
+    pub(crate) fn file_system(&self) -> Arc<dyn FileSystem> {
+        Arc::clone(&self.files)
+    }
+
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }

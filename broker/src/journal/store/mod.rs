@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use self::threads::Threads;
 use super::attempts::AttemptsFile;
+use super::backup::{Backup, BackupError};
 use super::checkpoint::checkpointer::Checkpointer;
 use super::checkpoint::reserve::CheckpointReserve;
 use super::dir_lock::DirLock;
@@ -187,6 +188,13 @@ impl MessageStore for JournalStore {
     fn report_reserve(&self) {
         self.core.reports_reserve.store(true, Ordering::Release);
         self.core.report_reserve();
+    }
+
+    fn backup(&self) -> Result<Backup, BackupError> {
+        // A slot is reused once its messages are acknowledged, which may be too late for a checkpoint that came first.
+        let in_flight = self.core.attempts.in_flight();
+        let in_flight = in_flight.map_err(|error| StoreError::Io(format!("attempts: {error}")))?;
+        Ok(self.backup_with(&in_flight)?)
     }
 
     fn close(&self) -> Result<(), StoreError> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::JournalStore;
 use crate::journal::attempts::InFlight;
+use crate::journal::backup::Backup;
 use crate::journal::replica::{Export, ExportedFile};
 use crate::store::{Recovered, StoreError, StoreOperation};
 
@@ -34,6 +35,19 @@ impl JournalStore {
         let segments = &self.core.segments;
         segments.live().iter().map(|segment| segment.length).sum::<u64>()
             + segments.large_files().iter().map(|(_, length)| length).sum::<u64>()
+    }
+
+    /// Begins a backup in which the messages `in_flight` count as delivered.
+    ///
+    /// # Errors
+    /// See [`JournalStore::export`].
+    pub fn backup_with(&self, in_flight: &InFlight) -> Result<Backup, StoreError> {
+        let (files, dir_lock) = (self.core.segments.file_system(), Arc::clone(&self.core.dir_lock));
+        // A checkpoint would write to a directory that another process may own by now.
+        if dir_lock.is_released() {
+            return Err(StoreError::Closed);
+        }
+        Ok(Backup::new(files, dir_lock, self.export()?, in_flight))
     }
 
     /// Returns a copy of the store that contains every completed batch.

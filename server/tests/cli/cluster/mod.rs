@@ -1,5 +1,6 @@
 //! Tests of a replicated cluster of `corriere broker` processes.
 
+mod backup;
 mod bridge;
 mod faults;
 #[path = "../../../../replication/tests/cluster/history.rs"]

@@ -222,7 +222,8 @@ fn repairing_a_randomly_corrupted_store_produces_a_valid_store() {
             number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (number >> 33) % limit
         };
-        let damaged = files.paths().into_iter().filter(|path| !path.ends_with("lock"));
+        let damaged =
+            files.paths().into_iter().filter(|path| !path.ends_with("lock") && !path.ends_with("format-1"));
         for path in damaged.collect::<Vec<_>>() {
             let length = files.contents(&path).len() as u64;
             match below(8) {

@@ -1,6 +1,7 @@
 //! Tests of the journal store, both single-threaded on the simulated file system and multi-threaded on a real
 //! disk.
 
+mod backup;
 mod dir_lock;
 mod disk_full;
 mod draining;

@@ -1,0 +1,124 @@
+//! `corriere export` and `corriere import`.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use corriere_admin::model::{ImportResult, Record};
+use serde_json::json;
+use tempfile::NamedTempFile;
+use ureq::SendBody;
+use ureq::http::Method;
+
+use super::Incomplete;
+use crate::api::{Endpoint, parse, query};
+use crate::terminal::{Terminal, progress};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Export {
+    /// The file to write the export to.
+    file: PathBuf,
+    /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
+    #[arg(long)]
+    destination: Option<String>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Export {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let name = self.file.display();
+        if let Ok(existing) = self.file.symlink_metadata() {
+            ensure!(existing.is_file(), "cannot export to {name}: it is not a regular file");
+            terminal.confirm(&format!("overwrite {name}"))?;
+        }
+        let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
+        let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
+        let Contents { messages, omitted_branches } =
+            save(body.into_reader(), &self.file).with_context(|| format!("cannot export to {name}"))?;
+        terminal
+            .print(&json!({ "messages": messages }), format!("Exported {messages} message(s) to {name}."))?;
+        ensure!(
+            omitted_branches == 0,
+            Incomplete(format!(
+                "the export omits {omitted_branches} prepared XA branch(es) and the messages that they sent; \
+                 resolve them and export again, or use `corriere backup`"
+            ))
+        );
+        Ok(())
+    }
+}
+
+/// A summary of an export.
+struct Contents {
+    messages: u64,
+    omitted_branches: u64,
+}
+
+/// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
+/// replaces an earlier one.
+fn save(export: impl Read, path: &Path) -> Result<Contents> {
+    let path = std::path::absolute(path)?;
+    let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
+    io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
+    let contents = verify(temporary.as_file())?;
+    temporary.as_file().sync_all()?;
+    temporary.persist(path)?;
+    Ok(contents)
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Import {
+    /// A file written by `corriere export`.
+    file: PathBuf,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Import {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let failure = || format!("cannot import {}", self.file.display());
+        let mut file = File::open(&self.file).with_context(failure)?;
+        // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
+        verify(&file).with_context(failure)?;
+        file.rewind()?;
+        let api = self.endpoint.client()?;
+        // A rejected upload would appear as a broken pipe, so check the credentials with a small request.
+        api.request(Method::GET, "overview", ())?;
+        let upload =
+            SendBody::from_owned_reader(progress("Importing", Some(file.metadata()?.len())).wrap_read(file));
+        let result: ImportResult = parse(api.request(Method::POST, "import", upload).with_context(failure)?)?;
+        let ImportResult { queues, subscriptions, messages } = result;
+        terminal.print(
+            &result,
+            format!(
+                "Imported {messages} message(s) into {queues} queue(s) and {subscriptions} subscription(s)."
+            ),
+        )
+    }
+}
+
+/// Checks that `file` contains a complete export.
+fn verify(mut file: &File) -> Result<Contents> {
+    file.rewind()?;
+    let reader = BufReader::new(progress("Verifying", Some(file.metadata()?.len())).wrap_read(file));
+    let (mut count, mut omitted_branches) = (0, 0);
+    for (line, number) in reader.lines().zip(1_u64..) {
+        match serde_json::from_str(&line?)
+            .with_context(|| format!("line {number} is not a valid export record"))?
+        {
+            Record::Message(_) => count += 1,
+            Record::Omitted { prepared_branches } => omitted_branches = prepared_branches,
+            Record::End { messages } => {
+                ensure!(
+                    messages == count,
+                    "the export should contain {messages} messages but contains {count}"
+                );
+                return Ok(Contents { messages, omitted_branches });
+            }
+            _ => {}
+        }
+    }
+    bail!("the export is truncated: it has no `end` record")
+}
