@@ -14,7 +14,7 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
-    Incomplete, backup, broker, export, messages, operations, perf, resources, scheduled, store,
+    Incomplete, backup, broker, export, messages, migrate, operations, perf, resources, scheduled, store,
     transactions, user,
 };
 use crate::terminal::Terminal;
@@ -39,6 +39,8 @@ enum Command {
     Broker(broker::Options),
     /// Validate the broker's configuration and print the effective settings.
     Check(broker::Options),
+    /// Translate an ActiveMQ configuration, and report what would change.
+    Migrate(migrate::Options),
     /// Inspect or change a replicated cluster.
     #[cfg(feature = "replication")]
     Cluster(commands::cluster::Options),
@@ -99,6 +101,7 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
     match command {
         Command::Broker(options) => options.run(terminal),
         Command::Check(options) => options.check(terminal),
+        Command::Migrate(options) => options.run(terminal),
         #[cfg(feature = "replication")]
         Command::Cluster(options) => options.run(terminal),
         Command::Send(command) => command.run(terminal),

@@ -15,6 +15,7 @@ use crate::{book, deny, soak};
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
 const PACKAGES: &[(&str, &str)] = &[
+    ("activemq", "test -e /usr/share/activemq/lib/activemq-broker.jar"),
     ("chromium", "command -v chromium"),
     ("default-jdk-headless", "javac -version"),
     ("iproute2", "PATH=$PATH:/usr/sbin:/sbin command -v ip"),

@@ -6,6 +6,7 @@ pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod export;
 pub(crate) mod messages;
+pub(crate) mod migrate;
 pub(crate) mod operations;
 pub(crate) mod perf;
 pub(crate) mod resources;

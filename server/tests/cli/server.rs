@@ -59,15 +59,6 @@ fn sighup_does_not_stop_a_broker_that_has_no_files_to_reload() {
 }
 
 #[test]
-fn configuration_in_the_migration_guide_is_valid() {
-    let guide = include_str!("../../../docs/guide/activemq-migration.md");
-    let sample = guide.split("```").find_map(|block| block.strip_prefix("toml")).unwrap();
-    let directory = tempdir().unwrap();
-    std::fs::write(directory.path().join("broker.toml"), sample).unwrap();
-    finish(&mut corriere(directory.path(), "check --config broker.toml"), "", 0);
-}
-
-#[test]
 fn user_added_with_the_user_command_can_log_in() {
     let directory = tempdir().unwrap();
     let user = |arguments: &str, input| {

@@ -1,0 +1,356 @@
+//! Transport connectors and network connectors.
+
+use std::net::IpAddr;
+
+use super::output::{array, check, quote};
+use super::translator::{Translator, encode, split_list};
+use super::xml::Element;
+
+/// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.` prefix.
+const TUNING_OPTIONS: &str = "backlog cacheEnabled cacheSize closeAsync connectionTimeout daemon ioBufferSize keepAlive \
+    initialReconnectDelay maxReconnectAttempts maxReconnectDelay useExponentialBackOff backOffMultiplier randomize \
+    reuseAddress socketBufferSize soLinger soTimeout soWriteTimeout tcpNoDelay threadName tightEncodingEnabled trace \
+    useKeepAlive useQueueForAccept";
+
+impl Translator {
+    pub(super) fn transport_connectors(&mut self, broker: &Element) {
+        let mut connectors = Vec::new();
+        for connector in broker.all("transportConnectors/transportConnector") {
+            match self.text(connector, "uri") {
+                Some(uri) => connectors.push((connector, uri)),
+                None => self.change(connector, "", "is left out; expected a `uri`"),
+            }
+        }
+        let verifies_clients = connectors.iter().any(|(_, uri)| needs_client_certificate(uri));
+        let tls = if connectors.iter().any(|(_, uri)| is_tls(uri)) {
+            self.tls(broker, verifies_clients)
+        } else {
+            String::new()
+        };
+        let accepts = |url: &str| check(&format!("[broker]\nlisten = [{}]\n{tls}", quote(url))).is_ok();
+
+        let mut openwire = Vec::new();
+        for (connector, uri) in &connectors {
+            let Some(url) = self.listen_url(connector, uri, verifies_clients, &accepts) else { continue };
+            self.append(connector, "listen", quote(&url));
+            if ["tcp:", "ssl:", "nio", "auto"].iter().any(|scheme| url.starts_with(scheme)) {
+                openwire.push(*connector);
+            }
+        }
+        // A broker announces only its first OpenWire address. The attributes of other connectors get reported.
+        let Some(first) = openwire.first() else { return };
+        if let Some(uri) = self.text(first, "discoveryUri")
+            && let Some(agent) = self.multicast_url(first, "discoveryUri", &uri)
+        {
+            self.set(first, "broker", format!("discovery = {}", quote(&agent)));
+        }
+        if self.is_set(first, "updateClusterClients") {
+            self.set(first, "broker", "update_cluster_clients = true");
+        }
+    }
+
+    /// Adds `[broker.tls]` and returns it. Validation rejects it and the TLS addresses until the files exist.
+    fn tls(&mut self, broker: &Element, verifies_clients: bool) -> String {
+        let source = broker.first("sslContext/sslContext").unwrap_or(broker);
+        let (certificate, ca) = (self.directory.join("broker.pem"), self.directory.join("client-ca.pem"));
+        let mut lines = format!("certificate = {}", quote(&certificate.to_string_lossy()));
+        if !certificate.exists() {
+            let advice =
+                format!("export the key store to {}, and run this command again", certificate.display());
+            self.change(source, "keyStore", advice);
+        }
+        if verifies_clients {
+            lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
+            if !ca.exists() {
+                let advice =
+                    format!("export the trust store to {}, and run this command again", ca.display());
+                self.change(source, "trustStore", advice);
+            }
+        }
+        let table = format!("[broker.tls]\n{lines}");
+        self.set(source, "broker.tls", lines);
+        table
+    }
+
+    fn listen_url(
+        &mut self,
+        connector: &Element,
+        uri: &str,
+        verifies_clients: bool,
+        accepts: &dyn Fn(&str) -> bool,
+    ) -> Option<String> {
+        let Some((scheme, host, port)) = split_address(uri) else {
+            self.change(connector, "uri", "is left out; expected `SCHEME://HOST:PORT`");
+            return None;
+        };
+        if scheme.starts_with("http") {
+            self.change(
+                connector,
+                "uri",
+                "JMS over HTTP is not available; move its clients to `tcp://` or `ssl://`",
+            );
+            return None;
+        }
+        if scheme.starts_with("ws") {
+            self.change(
+                connector,
+                "uri",
+                "browsers are refused until you add `allowedOrigins=ORIGIN` to the URL",
+            );
+        }
+        let url = |host: &str, options: &[String]| {
+            let separator = if options.is_empty() { "" } else { "?" };
+            format!("{scheme}://{host}:{port}{separator}{}", options.join("&"))
+        };
+        let mut options = Vec::new();
+        if verifies_clients && is_tls(uri) {
+            options.push(format!("needClientAuth={}", needs_client_certificate(uri)));
+        }
+        let is_available = accepts(&url("127.0.0.1", &options));
+        let is_valid = |option: &str| accepts(&url("127.0.0.1", &[option.to_owned()]));
+        // Corriere's default also includes HTTP and WebSocket.
+        let mut protocols = "openwire,stomp,amqp,mqtt".to_owned();
+        for (name, value) in split_query(uri).1 {
+            let plain = name.trim_start_matches("transport.");
+            let spellings = [format!("{name}={value}"), format!("{plain}={value}")];
+            if plain == "needClientAuth" || is_tuning(name) {
+                continue;
+            }
+            if plain == "auto.protocols" {
+                protocols = value.replace("default", "openwire");
+            } else if let Some(option) = spellings.into_iter().find(|it| is_valid(it)) {
+                options.push(option);
+            } else {
+                let reason = if is_available { "has no equivalent" } else { "cannot be checked yet" };
+                self.change(connector, "uri", format!("the option `{name}` {reason} and is left out"));
+            }
+        }
+        if scheme.starts_with("auto") {
+            let (served, missing): (Vec<_>, Vec<_>) = split_list(&protocols)
+                .partition(|it| !is_available || is_valid(&format!("auto.protocols={it}")));
+            for protocol in missing {
+                self.change(
+                    connector,
+                    "uri",
+                    format!("does not detect `{protocol}`; give it an address of its own"),
+                );
+            }
+            options.push(format!("auto.protocols={}", served.join(",")));
+        }
+
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) || self.users.is_some() {
+            return Some(url(host, &options));
+        }
+        let advice = format!(
+            "listens on 127.0.0.1 instead of {host}, because the broker has no users; add them with `corriere user \
+             add`, set `broker.users_file` and restore the address"
+        );
+        self.change(connector, "uri", advice);
+        Some(url("127.0.0.1", &options))
+    }
+
+    fn multicast_url(&mut self, element: &Element, attribute: &str, uri: &str) -> Option<String> {
+        let (address, options) = split_query(uri);
+        if !address.starts_with("multicast://") || address.contains('@') {
+            self.change(
+                element,
+                attribute,
+                "is left out; use multicast discovery, or list the brokers' addresses",
+            );
+            return None;
+        }
+        let mut url = address.to_owned();
+        for (name, value) in options {
+            if ["group", "interface", "timeToLive"].contains(&name) {
+                url = format!("{url}{}{name}={value}", if url.contains('?') { '&' } else { '?' });
+            } else if !is_tuning(name) {
+                self.change(
+                    element,
+                    attribute,
+                    format!("the option `{name}` has no equivalent and is left out"),
+                );
+            }
+        }
+        Some(url)
+    }
+
+    pub(super) fn network_connectors(&mut self, broker: &Element) {
+        for connector in broker.all("networkConnectors/networkConnector") {
+            let uri = self.text(connector, "uri").unwrap_or_default();
+            let peers = self.peers(connector, &uri);
+            if peers.is_empty() {
+                self.change(connector, "", "is left out; write `[broker.bridges.NAME]` by hand");
+                connector.skip();
+                continue;
+            }
+            let mut credentials = String::new();
+            if let Some(user) = self.text(connector, "userName") {
+                credentials = format!("?jms.userName={}", encode(&user));
+                if let Some(password) = self.password_placeholder(connector, "bridge") {
+                    credentials = format!("{credentials}&jms.password={password}");
+                }
+            }
+            let keys = self.bridge_keys(connector);
+            for (name, url) in peers {
+                let table = self.new_table("bridges", &name);
+                if !url.starts_with("discovery:") {
+                    self.change(connector, "uri", format!("rename `[{table}]` to the `brokerName` of {url}"));
+                }
+                // One setting, because a bridge without its filters would forward too much.
+                self.set(
+                    connector,
+                    &table,
+                    format!("url = {}\n{keys}", quote(&format!("{url}{credentials}"))),
+                );
+            }
+            let advice = "ActiveMQ cannot open a bridge to Corriere; replace the network connectors that point to this \
+                          broker with `direction = \"both\"` here";
+            self.change(connector, "", advice);
+        }
+    }
+
+    /// Returns a name and a URL for each bridge that `uri` stands for.
+    fn peers(&mut self, connector: &Element, uri: &str) -> Vec<(String, String)> {
+        let Some((scheme @ ("static" | "masterslave"), rest)) = uri.split_once(':') else {
+            let agent = self.multicast_url(connector, "uri", uri);
+            return agent
+                .map(|agent| vec![("discovered".to_owned(), format!("discovery:({agent})"))])
+                .unwrap_or_default();
+        };
+        let (members, options) = split_composite(rest);
+        self.report_options(connector, options);
+        let groups = if scheme == "masterslave" {
+            vec![members]
+        } else {
+            let mut groups = Vec::new();
+            for member in members {
+                let (alternatives, options) = split_composite(member.trim_start_matches("failover:"));
+                self.report_options(connector, options);
+                groups.push(alternatives);
+            }
+            groups
+        };
+        let mut peers = Vec::new();
+        for group in groups {
+            let (mut hosts, mut urls) = (Vec::new(), Vec::new());
+            for member in group {
+                self.report_options(connector, member);
+                let Some((scheme, host, port)) = split_address(member) else { return Vec::new() };
+                if is_tls(member) {
+                    self.change(
+                        connector,
+                        "uri",
+                        "add `tls.ca` to the URL, unless the system trusts the other broker",
+                    );
+                }
+                hosts.push(format!("{host}-{port}"));
+                urls.push(format!("{scheme}://{host}:{port}"));
+            }
+            match urls.as_slice() {
+                [] => {}
+                [url] => peers.push((hosts.remove(0), url.clone())),
+                _ => peers.push((hosts.remove(0), format!("failover:({})", urls.join(",")))),
+            }
+        }
+        peers
+    }
+
+    fn report_options(&mut self, connector: &Element, uri: &str) {
+        for (name, _) in split_query(uri).1 {
+            if !is_tuning(name) {
+                self.change(connector, "uri", format!("the option `{name}` is left out of the bridge's URL"));
+            }
+        }
+    }
+
+    fn bridge_keys(&mut self, connector: &Element) -> String {
+        let direction = if self.is_set(connector, "duplex") { "both" } else { "outbound" };
+        let mut lines = vec![format!("direction = \"{direction}\"")];
+        let dynamic = self.destinations(connector, "dynamicallyIncludedDestinations");
+        let is_filtered =
+            connector.first("dynamicallyIncludedDestinations").is_some_and(|it| !it.children.is_empty());
+        if self.is_set(connector, "staticBridge") {
+            lines.push("destinations = []".to_owned());
+        } else if is_filtered {
+            lines.push(format!("destinations = {}", array(dynamic.iter().map(ToString::to_string))));
+        }
+        for (list, key) in [
+            ("excludedDestinations", "excluded_destinations"),
+            ("staticallyIncludedDestinations", "static_destinations"),
+        ] {
+            let destinations = self.destinations(connector, list);
+            if !destinations.is_empty() {
+                lines.push(format!("{key} = {}", array(destinations.iter().map(ToString::to_string))));
+            }
+        }
+        // A message travels only as far as both it and the demand for it may. -1 means no limit.
+        let both = self.number(connector, "networkTTL").unwrap_or(1);
+        let [messages, consumers] =
+            ["messageTTL", "consumerTTL"].map(|name| self.number(connector, name).unwrap_or(both));
+        let hops = [messages, consumers].into_iter().filter(|it| *it >= 0).min().unwrap_or(i64::MAX);
+        if !(1..=16).contains(&hops) {
+            self.change(connector, "networkTTL", "`max_hops` is limited to the range from 1 to 16");
+        }
+        lines.push(format!("max_hops = {}", hops.clamp(1, 16)));
+        lines.push(format!(
+            "prefetch = {}",
+            self.positive(connector, "prefetchSize").unwrap_or(1000).min(10_000)
+        ));
+        if !self.is_set(connector, "decreaseNetworkConsumerPriority") {
+            let advice =
+                "local consumers always come first, and the bridge takes what exceeds their prefetch";
+            self.change(connector, "decreaseNetworkConsumerPriority", advice);
+        }
+        lines.join("\n")
+    }
+}
+
+/// Splits a URL into its address and its options.
+pub(super) fn split_query(uri: &str) -> (&str, Vec<(&str, &str)>) {
+    let (address, query) = uri.split_once('?').unwrap_or((uri, ""));
+    (address.trim(), query.split('&').filter_map(|option| option.trim().split_once('=')).collect())
+}
+
+/// Returns the scheme, the host and the port.
+fn split_address(uri: &str) -> Option<(&str, &str, u16)> {
+    let (scheme, rest) = split_query(uri).0.split_once("://")?;
+    let (host, port) = rest.trim_end_matches('/').rsplit_once(':')?;
+    if host.contains(['@', '/']) {
+        return None;
+    }
+    Some((scheme, host, port.parse().ok()?))
+}
+
+/// Splits `(A,B)?OPTIONS` into its members and the rest. The parentheses are optional.
+fn split_composite(text: &str) -> (Vec<&str>, &str) {
+    let text = text.trim().trim_start_matches("//");
+    let (list, rest) = text.strip_prefix('(').and_then(|it| it.rsplit_once(')')).unwrap_or((text, ""));
+    let mut depth = 0;
+    let members = list.split(|character: char| {
+        match character {
+            '(' => depth += 1,
+            ')' => depth -= 1,
+            _ => {}
+        }
+        character == ',' && depth == 0
+    });
+    (members.map(str::trim).collect(), rest)
+}
+
+fn is_tls(uri: &str) -> bool {
+    let scheme = uri.split(':').next().unwrap_or_default();
+    scheme.contains("ssl") || scheme == "wss" || scheme == "amqps"
+}
+
+fn needs_client_certificate(uri: &str) -> bool {
+    let options = split_query(uri).1;
+    options
+        .iter()
+        .any(|(name, value)| name.ends_with("needClientAuth") && !value.eq_ignore_ascii_case("false"))
+}
+
+fn is_tuning(option: &str) -> bool {
+    let name = option.trim_start_matches("transport.").trim_start_matches("wireFormat.");
+    TUNING_OPTIONS.split_whitespace().any(|it| it == name)
+}
