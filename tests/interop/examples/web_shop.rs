@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
+use corriere_tests::certificates::Certificates;
 use corriere_tests::http_client::{agent, get};
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
@@ -109,6 +110,34 @@ async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
     assert!(others.iter().all(|span| span.trace_id == failed.trace_id));
     assert_eq!(failed.status.as_ref().unwrap().code(), StatusCode::Error);
     assert_eq!(attribute(&failed.attributes, "error.type"), "listener_error");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traces_are_exported_over_mutual_tls_only_to_a_trusted_collector() {
+    let certificates = Certificates::generate();
+    let collector = Collector::start_with_tls(&certificates).await;
+    let identity = certificates.path("shop");
+    let start = |ca: &str| {
+        let environment = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.endpoint),
+            ("OTEL_EXPORTER_OTLP_CERTIFICATE", ca),
+            ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &*identity),
+            ("OTEL_BSP_SCHEDULE_DELAY", "10"),
+            ("NO_PROXY", "127.0.0.1"),
+        ];
+        let shop = Shop::start(tempdir().unwrap(), &environment);
+        shop.order(1, "ada@example.com", "");
+        shop
+    };
+
+    let mut shop = start(&certificates.path("untrusted"));
+    shop.program.wait_for_line("invalid peer certificate");
+    shop.stop();
+    assert_eq!(collector.exports().count(), 0);
+
+    let mut shop = start(&certificates.path("ca"));
+    shop.program.wait_until(|_| collector.exports().next().is_some());
+    shop.stop();
 }
 
 #[test]

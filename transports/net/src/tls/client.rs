@@ -59,11 +59,3 @@ fn system_roots() -> RootCertStore {
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 }
-
-/// Returns the certificates in the file `ca`, or else those of the system's trust store.
-#[cfg(feature = "oidc")]
-pub(crate) fn trusted_certificates(
-    ca: Option<&std::path::Path>,
-) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, TlsError> {
-    ca.map_or_else(|| Ok(rustls_native_certs::load_native_certs().certs), pem::certificates)
-}

@@ -2,15 +2,15 @@
 
 mod client;
 mod crypto;
+#[cfg(feature = "https")]
+mod https;
 mod pem;
 mod server;
 
 #[cfg(feature = "ldap")]
 pub(crate) use client::load;
-#[cfg(feature = "oidc")]
-pub(crate) use client::trusted_certificates;
 pub use client::{client_config, connect};
-#[cfg(feature = "oidc")]
-pub(crate) use crypto::provider;
+#[cfg(feature = "https")]
+pub use https::https_config;
 pub use pem::TlsError;
 pub use server::{ServerTls, is_valid_for_host};

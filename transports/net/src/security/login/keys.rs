@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::provider::TlsFiles;
 use jsonwebtoken::{Algorithm, DecodingKey, Header};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until, timeout};
 use ureq::Agent;
 use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use super::{AuthenticationError, LoginSettingError, is_loopback};
 use crate::tls;
@@ -57,16 +57,11 @@ impl KeyCache {
                 "`issuer` must be an `https://` URL; `http://` is allowed only for a loopback address";
             return Err(LoginSettingError(reason.to_owned()));
         };
-        let roots = tls::trusted_certificates(ca).map_err(|error| LoginSettingError(error.to_string()))?;
-        let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(tls::provider())
-            .root_certs(RootCerts::new_with_certs(&roots));
+        let files = TlsFiles { ca: ca.map(Path::to_owned), ..TlsFiles::default() };
+        let tls = tls::https_config(&files).map_err(|error| LoginSettingError(error.to_string()))?;
         // A redirect could lead to a URL without TLS.
-        let mut config = Agent::config_builder()
-            .tls_config(tls.build())
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .max_redirects(0);
+        let mut config =
+            Agent::config_builder().tls_config(tls).timeout_global(Some(REQUEST_TIMEOUT)).max_redirects(0);
         if is_loopback(&host) {
             config = config.proxy(None);
         }
