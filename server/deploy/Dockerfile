@@ -5,6 +5,10 @@ COPY . .
 RUN cargo install --locked --profile dist --path server --root /out
 
 FROM debian:bookworm-slim
+# The broker verifies OIDC providers and databases with the system's CAs. The Compose file needs openssl.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates openssl \
+    && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 corriere && install -d -o corriere /var/lib/corriere
 COPY --from=build /out/bin/corriere /usr/local/bin/corriere
 # The default addresses are in a file, because command-line options would override the operator's TLS addresses.

@@ -4,12 +4,12 @@
 //! The book is therefore built from a copy with the layout of the repository, so that the same relative links
 //! work in a repository browser and in the book.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use crate::programs::{install_from_conda_forge, succeeds};
+use crate::programs::find_or_install;
 use crate::workspace::Workspace;
 
 /// The files and directories that the book can link to.
@@ -42,15 +42,6 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         .arg(&html)
         .run()
         .context("a link does not work in the book; link to a file, and list Markdown files in SUMMARY.md")
-}
-
-fn find_or_install(workspace: &Workspace, program: &str, package: &str) -> Result<PathBuf> {
-    if succeeds(&workspace.shell.cmd(program).arg("--version")) {
-        return Ok(PathBuf::from(program));
-    }
-    let directory = install_from_conda_forge(workspace, program, package)
-        .with_context(|| format!("cannot install {program}; run `cargo install --locked {program}`"))?;
-    Ok(directory.join("bin").join(program))
 }
 
 /// Creates the input of `mdbook` in the directory `book`.

@@ -10,7 +10,7 @@ use xshell::{Shell, cmd};
 
 use crate::programs::{install_from_conda_forge, succeeds};
 use crate::workspace::{Workspace, run_tests};
-use crate::{book, deny, soak};
+use crate::{book, deny, dist, soak};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
@@ -44,6 +44,12 @@ const PACKAGES: &[(&str, &str)] = &[
     ("slapd", "test -x /usr/sbin/slapd"),
     ("ldap-utils", "command -v ldapmodify"),
     ("npm", "npm --version"),
+    // Building and testing the Debian package.
+    ("adduser", "test -x /usr/sbin/adduser"),
+    ("dpkg-dev", "command -v dpkg-shlibdeps"),
+    ("openssl", "command -v openssl"),
+    ("procps", "command -v pgrep"),
+    ("systemd", "test -x /lib/systemd/systemd"),
     // The clients in `examples/clients` and in the protocol matrix.
     ("g++", "command -v cc && command -v c++"),
     ("libnet-stomp-perl", "perl -MNet::Stomp -MJSON::PP -e 1"),
@@ -82,6 +88,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests are short here. `cargo xtask soak` runs them for longer.
     let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
     run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
+    dist::test(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")

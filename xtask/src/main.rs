@@ -4,6 +4,7 @@ mod book;
 mod checks;
 mod deny;
 mod dependencies;
+mod dist;
 mod interop;
 mod programs;
 mod soak;
@@ -31,6 +32,8 @@ enum Task {
     Deny,
     /// Build the user guide and check the links in the documentation. `interop` does this too.
     Book,
+    /// Build the server, and package it as an archive and a Debian package.
+    Dist(dist::Options),
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
@@ -58,6 +61,7 @@ fn run(task: Task) -> Result<()> {
         Task::Interop => interop::run(&workspace),
         Task::Deny => deny::run(&workspace),
         Task::Book => book::run(&workspace),
+        Task::Dist(options) => dist::run(&workspace, &options),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }

@@ -2,10 +2,20 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, cmd};
 
 use crate::workspace::Workspace;
+
+/// Returns the path of `program`. If it is not on the `PATH`, installs `package` from conda-forge.
+pub(crate) fn find_or_install(workspace: &Workspace, program: &str, package: &str) -> Result<PathBuf> {
+    if succeeds(&workspace.shell.cmd(program).arg("--version")) {
+        return Ok(PathBuf::from(program));
+    }
+    let directory = install_from_conda_forge(workspace, program, package)
+        .with_context(|| format!("cannot install {program}; install it yourself and put it on the PATH"))?;
+    Ok(directory.join("bin").join(program))
+}
 
 /// Installs `package` in the subdirectory `name` of the target directory, unless an earlier run has done so.
 pub(crate) fn install_from_conda_forge(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
