@@ -1,5 +1,7 @@
 # Sample Prometheus alert rules. They assume that the scrape job is named `corriere`. Name the job of a replicated cluster
 # `corriere-cluster` instead, because only its leader answers.
+#
+# Each `runbook_url` is a path in the repository, and in /usr/share/doc/corriere. Put the address of your copy before it.
 groups:
   - name: corriere
     rules:
@@ -9,17 +11,41 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The broker at {{ $labels.instance }} does not respond."
+          runbook_url: docs/guide/runbook.md#corrieredown
       - alert: CorriereStoreFull
         expr: corriere_broker_store_full == 1
         labels: { severity: critical }
         annotations:
           summary: "The store is full and persistent sends are blocked. Free disk space or raise broker.store.store_limit."
+          runbook_url: docs/guide/runbook.md#corrierestorefull
+      - alert: CorriereStoreFilling
+        expr: corriere_broker_store_used_bytes / corriere_broker_store_limit_bytes >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The store of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of broker.store.store_limit."
+          runbook_url: docs/guide/runbook.md#corrierestorefilling
+      - alert: CorriereDiskFilling
+        expr: (corriere_broker_disk_size_bytes - corriere_broker_disk_free_bytes) / corriere_broker_disk_size_bytes >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full."
+          runbook_url: docs/guide/runbook.md#corrierediskfilling
+      - alert: CorriereTempStorageFilling
+        expr: corriere_broker_temp_used_bytes / corriere_broker_temp_limit_bytes >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The temporary storage of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of broker.temp_limit."
+          runbook_url: docs/guide/runbook.md#corrieretempstoragefilling
       - alert: CorriereProducersBlocked
         expr: corriere_destination_blocked_sends > 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "Flow control is blocking sends to {{ $labels.destination }}."
+          runbook_url: docs/guide/runbook.md#corriereproducersblocked
       - alert: CorriereQueueStalled
         expr: >
           corriere_destination_stalled
@@ -29,33 +55,53 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "No messages are being consumed from {{ $labels.destination }}: {{ $labels.reason }}."
+          runbook_url: docs/guide/runbook.md#corrierequeuestalled
       - alert: CorriereBacklogGrowing
         expr: corriere_destination_pending_messages > 10000 and deriv(corriere_destination_pending_messages[15m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.destination }} holds {{ $value }} messages and is growing."
+          runbook_url: docs/guide/runbook.md#corrierebackloggrowing
+      - alert: CorriereOldMessages
+        expr: corriere_broker_oldest_message_age_seconds > 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A message on {{ $labels.instance }} has been waiting for {{ $value | humanizeDuration }}."
+          runbook_url: docs/guide/runbook.md#corriereoldmessages
       - alert: CorriereDeadLetters
         expr: corriere_destination_dead_letters > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.destination }} holds {{ $value }} dead letters."
+          runbook_url: docs/guide/runbook.md#corrieredeadletters
+      - alert: CorriereBridgeDown
+        expr: corriere_bridge_up == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The bridge {{ $labels.bridge }} of {{ $labels.instance }} is down."
+          runbook_url: docs/guide/runbook.md#corrierebridgedown
       - alert: CorriereClusterDown
         expr: max by (job) (up{job=~"corriere-cluster.*"}) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "No member of {{ $labels.job }} serves clients."
+          runbook_url: docs/guide/runbook.md#corriereclusterdown
       - alert: CorriereMemberDown
         expr: corriere_cluster_member_up == 0
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "Member {{ $labels.member }} does not answer the leader. Another failure may stop the cluster."
+          runbook_url: docs/guide/runbook.md#corrierememberdown
       - alert: CorriereMemberLagging
         expr: corriere_cluster_member_lag_entries > 10000
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "Member {{ $labels.member }} is {{ $value }} entries behind the leader."
+          runbook_url: docs/guide/runbook.md#corrierememberlagging

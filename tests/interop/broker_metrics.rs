@@ -1,4 +1,4 @@
-//! Tests that a real Prometheus server can scrape the admin API.
+//! Tests that a real Prometheus server can scrape the admin API, and tests the sample dashboard and alert rules.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -10,6 +10,9 @@ use corriere_tests::free_port;
 use corriere_tests::http_client::agent;
 use corriere_tests::process::KillOnDrop;
 use serde_json::{Value, json};
+
+use crate::examples::program::{EXAMPLES_DIR, workspace};
+use crate::external::output_of;
 
 const USERS: &str = "
 users.sender = { password = 'secret' }
@@ -58,8 +61,33 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
 }
 
 #[test]
+#[ignore = "needs Prometheus and stomp.py"]
+fn every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data() {
+    let mut script = Command::new("/usr/bin/python3");
+    script.arg("interop/python/monitoring.py");
+    script.args([EXAMPLES_DIR.with_file_name("corriere"), workspace().join("server/deploy")]);
+    output_of(script.args([free_port().to_string(), free_port().to_string()]));
+}
+
+#[test]
 #[ignore = "needs Prometheus"]
-fn sample_alerts_report_the_failures_of_a_cluster_but_not_its_followers() {
-    let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/cluster_alerts.yml");
-    assert!(Command::new("promtool").args(["test", "rules", cases]).status().unwrap().success());
+fn sample_alerts_fire_on_failures_and_are_otherwise_silent() {
+    output_of(Command::new("promtool").args(["test", "rules", "interop/alert_cases.yml"]));
+}
+
+#[test]
+fn every_sample_alert_has_a_test_case_and_links_to_its_runbook_entry() {
+    let read = |path: &str| fs::read_to_string(workspace().join(path)).unwrap();
+    let (rules, runbook) = (read("server/deploy/alerts.yml"), read("docs/guide/runbook.md"));
+    let cases = read("tests/interop/alert_cases.yml");
+    let mut alerts = Vec::new();
+    for rule in rules.split("- alert: ").skip(1) {
+        let name = rule.lines().next().unwrap();
+        let link = format!("runbook_url: docs/guide/runbook.md#{}\n", name.to_lowercase());
+        assert!(rule.contains(&link), "{name} does not link to its runbook entry");
+        assert!(cases.contains(&format!("alertname=\"{name}\"")), "{name} has no test case");
+        alerts.push(name);
+    }
+    let entries: Vec<_> = runbook.lines().filter_map(|line| line.strip_prefix("## ")).collect();
+    assert_eq!(alerts, entries);
 }

@@ -61,7 +61,7 @@ sed -i -E 's/^#([a-z])/\1/' /etc/corriere/broker.toml
 cp /etc/corriere/broker.toml edited.toml
 systemctl restart corriere
 expect_message
-grep --quiet 'ssl://0.0.0.0:61617' broker.log
+eventually grep 'ssl://0.0.0.0:61617' broker.log
 CORRIERE_PASSWORD=wrong fails corriere queues
 
 step 'the broker survives a reload, and systemd restarts it after a crash'

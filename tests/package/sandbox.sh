@@ -42,7 +42,9 @@ boot() {
   for target in sysinit basic multi-user; do
     printf '[Unit]\nDefaultDependencies=no\n' >"/etc/systemd/system/$target.target"
   done
-  printf '[Service]\nStandardOutput=append:/run/test/broker.log\n' >/etc/systemd/system/corriere.service.d/log.conf
+  # There is no journal, and a fast machine would exceed the limit on starts.
+  printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nStandardOutput=append:/run/test/broker.log\n' \
+    >/etc/systemd/system/corriere.service.d/test.conf
   exec env -i container=sandbox setpriv --bounding-set -sys_module,-sys_time,-sys_rawio \
     /lib/systemd/systemd --unit=multi-user.target --log-target=null
 }

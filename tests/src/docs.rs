@@ -135,6 +135,9 @@ mod server {}
 #[doc = include_str!("../../docs/guide/production.md")]
 mod production {}
 
+#[doc = include_str!("../../docs/guide/runbook.md")]
+mod runbook {}
+
 #[doc = include_str!("../../docs/guide/activemq-migration.md")]
 mod activemq_migration {}
 

@@ -5,7 +5,7 @@ mod dead_letters;
 mod distributed;
 mod expected;
 mod mail_server;
-mod program;
+pub(crate) mod program;
 
 mod checkout;
 mod failures;

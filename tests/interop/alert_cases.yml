@@ -1,0 +1,103 @@
+# Input of `promtool test rules`. See `broker_metrics.rs`.
+rule_files: [../../server/deploy/alerts.yml]
+tests:
+  - name: followers are silent, and the leader fails after 10 minutes
+    interval: 1m
+    input_series:
+      - { series: 'up{job="corriere-cluster", instance="a"}', values: 1x10 0x10 }
+      - { series: 'up{job="corriere-cluster", instance="b"}', values: 0x21 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 10m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="CorriereClusterDown"}', value: 1 }]
+  - name: one member lags, one restarts, and one stays down
+    interval: 1m
+    input_series:
+      - { series: 'corriere_cluster_member_lag_entries{member="a", role="learner"}', values: 20000x15 }
+      - { series: 'corriere_cluster_member_lag_entries{member="b", role="follower"}', values: 5x15 }
+      - { series: 'corriere_cluster_member_up{member="b", role="follower"}', values: 1x14 0 }
+      - { series: 'corriere_cluster_member_up{member="c", role="follower"}', values: 0x15 }
+    promql_expr_test:
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="CorriereMemberLagging", member="a"}', value: 1 }
+          - { labels: '{alertname="CorriereMemberDown", member="c"}', value: 1 }
+  - name: one broker restarts, one stays down, and one has a full store
+    interval: 1m
+    input_series:
+      - { series: 'up{job="corriere", instance="a"}', values: 1 0 1x10 }
+      - { series: 'up{job="corriere", instance="b"}', values: 1x4 0x7 }
+      - { series: 'corriere_broker_store_full{instance="c"}', values: 0x4 1x7 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: [] }
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="CorriereDown", instance="b"}', value: 1 }
+          - { labels: '{alertname="CorriereStoreFull", instance="c"}', value: 1 }
+  - name: storage grows from 79 % to 80 %, and a store without a limit is silent
+    interval: 1m
+    input_series:
+      - { series: 'corriere_broker_store_used_bytes{instance="a"}', values: 79x10 80x10 }
+      - { series: 'corriere_broker_store_limit_bytes{instance="a"}', values: 100x21 }
+      - { series: 'corriere_broker_disk_free_bytes{instance="a"}', values: 21x10 20x10 }
+      - { series: 'corriere_broker_disk_size_bytes{instance="a"}', values: 100x21 }
+      - { series: 'corriere_broker_temp_used_bytes{instance="a"}', values: 79x10 80x10 }
+      - { series: 'corriere_broker_temp_limit_bytes{instance="a"}', values: 100x21 }
+      - { series: 'corriere_broker_store_used_bytes{instance="b"}', values: 1000x21 }
+      - { series: 'corriere_broker_temp_used_bytes{instance="b"}', values: 0x21 }
+      - { series: 'corriere_broker_temp_limit_bytes{instance="b"}', values: 0x21 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: [] }
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CorriereStoreFilling", instance="a"}', value: 1 }
+          - { labels: '{alertname="CorriereDiskFilling", instance="a"}', value: 1 }
+          - { labels: '{alertname="CorriereTempStorageFilling", instance="a"}', value: 1 }
+  - name: a message gets old, and a bridge stays down
+    interval: 1m
+    input_series:
+      - { series: 'corriere_broker_oldest_message_age_seconds{instance="a"}', values: 3000+60x20 }
+      - { series: 'corriere_bridge_up{instance="b"}', values: 1x10 0x10 }
+      - { series: 'corriere_bridge_up{instance="c"}', values: 1x17 0x3 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: [] }
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CorriereOldMessages", instance="a"}', value: 1 }
+          - { labels: '{alertname="CorriereBridgeDown", instance="b"}', value: 1 }
+  - name: a stall counts unless the queue is being consumed or holds dead letters
+    interval: 1m
+    input_series:
+      - { series: 'corriere_destination_stalled{destination="orders", reason="no_consumer"}', values: 1x20 }
+      - { series: 'corriere_destination_acknowledged_total{destination="orders"}', values: 7x20 }
+      - { series: 'corriere_destination_stalled{destination="busy", reason="flow_control"}', values: 1x20 }
+      - { series: 'corriere_destination_acknowledged_total{destination="busy"}', values: 0+10x20 }
+      - { series: 'corriere_destination_blocked_sends{destination="busy"}', values: 3x20 }
+      - { series: 'corriere_destination_stalled{destination="DLQ.orders", reason="no_consumer"}', values: 1x20 }
+      - { series: 'corriere_destination_dead_letters{destination="DLQ.orders"}', values: 2x20 }
+      - { series: 'corriere_destination_dead_letters{destination="DLQ.empty"}', values: 0x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 1m, exp_samples: [] }
+      - expr: count by (alertname, destination) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CorriereQueueStalled", destination="orders"}', value: 1 }
+          - { labels: '{alertname="CorriereProducersBlocked", destination="busy"}', value: 1 }
+          - { labels: '{alertname="CorriereDeadLetters", destination="DLQ.orders"}', value: 1 }
+  - name: a backlog counts only if it is long and growing
+    interval: 1m
+    input_series:
+      - { series: 'corriere_destination_pending_messages{destination="growing"}', values: 20000+100x20 }
+      - { series: 'corriere_destination_pending_messages{destination="draining"}', values: 20000-100x20 }
+      - { series: 'corriere_destination_pending_messages{destination="short"}', values: 0+100x20 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: [] }
+      - expr: count by (alertname, destination) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CorriereBacklogGrowing", destination="growing"}', value: 1 }
