@@ -19,6 +19,8 @@ const MAX_NODES: usize = 4_096;
 /// The maximum number and total size of the namespace declarations that apply to one element.
 const MAX_NAMESPACES: usize = 64;
 const MAX_NAMESPACE_BYTES: usize = 8 * 1024;
+const XML_NAMESPACE: &str = "http://www.w3.org/XML/1998/namespace";
+const XMLNS_NAMESPACE: &str = "http://www.w3.org/2000/xmlns/";
 
 /// The reason why a document was rejected.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -112,13 +114,20 @@ impl<'a> Element<'a> {
             }
         }
         let scope = extend_scope(outer, &declared)?;
-        let mut attributes = Vec::new();
+        let mut attributes = Vec::<(Arc<str>, String, String)>::new();
         for (prefix, name, value) in named {
             let namespace = if prefix.is_empty() { Arc::default() } else { resolve(&scope, prefix)? };
+            // quick-xml compares the prefixes, two of which can stand for one namespace.
+            if attributes.iter().any(|(other, known, _)| known == name && *other == namespace) {
+                return Err(invalid(format!("attribute `{name}` is repeated")));
+            }
             attributes.push((namespace, name.to_owned(), value));
         }
         let name_end = 1 + tag.name().into_inner().len();
         let (prefix, name) = split_name(source.get(1..name_end).unwrap_or_default())?;
+        if prefix == "xml" {
+            return Err(invalid("an element has the reserved prefix `xml`"));
+        }
         Ok(Self {
             namespace: resolve(&scope, prefix)?,
             name,
@@ -137,6 +146,15 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
     if declared.is_empty() {
         return Ok(Arc::clone(outer));
     }
+    for (prefix, namespace) in declared {
+        let (prefix, namespace) = (&**prefix, &**namespace);
+        if prefix == "xmlns"
+            || namespace == XMLNS_NAMESPACE
+            || (prefix == "xml") != (namespace == XML_NAMESPACE)
+        {
+            return Err(invalid("a declaration has a reserved prefix or namespace"));
+        }
+    }
     let inherited = outer.iter().filter(|(prefix, _)| !declared.iter().any(|(own, _)| own == prefix));
     let scope: Scope = inherited.chain(declared).cloned().collect();
     let bytes: usize = scope.iter().map(|(prefix, namespace)| prefix.len() + namespace.len()).sum();
@@ -152,7 +170,7 @@ fn resolve(scope: &Scope, prefix: &str) -> Result<Arc<str>, XmlError> {
     match scope.iter().find(|(declared, _)| &**declared == prefix) {
         Some((_, namespace)) => Ok(Arc::clone(namespace)),
         None if prefix.is_empty() => Ok(Arc::default()),
-        None if prefix == "xml" => Ok("http://www.w3.org/XML/1998/namespace".into()),
+        None if prefix == "xml" => Ok(XML_NAMESPACE.into()),
         None => Err(invalid(format!("prefix `{prefix}` is not declared"))),
     }
 }
@@ -169,8 +187,31 @@ fn split_name(qualified: &str) -> Result<(&str, &str), XmlError> {
 /// Returns whether `text` is a valid name without a prefix.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
-    let is_letter = |c: char| c.is_ascii_alphabetic() || c == '_' || (c >= 'À' && c.is_alphabetic());
-    text.starts_with(is_letter) && text.chars().all(|c| is_letter(c) || matches!(c, '0'..='9' | '-' | '.'))
+    let is_part = |c: char| {
+        is_name_start(c)
+            || matches!(c, '0'..='9' | '-' | '.' | '\u{b7}' | '\u{300}'..='\u{36f}' | '\u{203f}'..='\u{2040}')
+    };
+    text.starts_with(is_name_start) && text.chars().all(is_part)
+}
+
+/// Implements the production `NameStartChar` of XML 1.0, without the colon.
+fn is_name_start(character: char) -> bool {
+    character.is_ascii_alphabetic()
+        || matches!(
+            u32::from(character),
+            0x5f | 0xc0..=0xd6
+                | 0xd8..=0xf6
+                | 0xf8..=0x2ff
+                | 0x370..=0x37d
+                | 0x37f..=0x1fff
+                | 0x200c..=0x200d
+                | 0x2070..=0x218f
+                | 0x2c00..=0x2fef
+                | 0x3001..=0xd7ff
+                | 0xf900..=0xfdcf
+                | 0xfdf0..=0xfffd
+                | 0x1_0000..=0xe_ffff
+        )
 }
 
 fn is_space(character: char) -> bool {
@@ -314,7 +355,9 @@ mod tests {
             assert!(error.contains(reason), "{error}");
         }
         let malformed = "|<a>|<a></b>|<a/><a/>|x<a/>|<p:a/>|<1/>|<a>&e;</a>|<a>&#1;</a>|<a>\u{1}</a>|<a b='<'/>|\
-                         <a b='1'c='2'/>|<a b='1' b='2'/>|<a><?p?></a>|<a>]]></a>";
+                         <a b='1'c='2'/>|<a b='1' b='2'/>|<a><?p?></a>|<a>]]></a>|<\u{24b6}/>|<xml:a/>|\
+                         <a xmlns:xml='u'/>|<a xmlns:xmlns='u'/>|<a xmlns='http://www.w3.org/XML/1998/namespace'/>|\
+                         <a xmlns:p='u' xmlns:q='u' p:b='' q:b=''/>";
         for document in malformed.split('|') {
             assert!(parse(document, 1).is_err(), "{document}");
         }
