@@ -28,8 +28,8 @@ async function pollWithCookies() {
   await call("timeout=1");
   await call("", { method: "POST", body });
   const xml = new DOMParser().parseFromString(await call("timeout=25000"), "text/xml");
-  // On a busy machine the receipt can expire, and the message then arrives again.
-  while ((await call("timeout=1500")).includes("<response"));
+  // This poll returns the receipt.
+  await call("timeout=1");
   return xml.querySelector("response[id=id]").firstChild.nodeName;
 }
 

@@ -28,18 +28,38 @@ fn elements(response: &Frame) -> &str {
     response.text().split_once('>').unwrap().1.strip_suffix("</ajax-response>").unwrap()
 }
 
-fn receipt_cookie(response: &Frame) -> String {
+fn returned_cookie(response: &Frame) -> String {
     format!("cookie: {}", response.header("set-cookie").split(';').next().unwrap())
+}
+
+#[tokio::test]
+async fn only_a_command_starts_a_session() {
+    let server = Server::start("http", "ajax=true").await;
+    let mut page = Peer::open(server.url()).await;
+    let first = page.http("GET /amq?timeout=1", &[], "").await.expect("200", "listeners='0'");
+    assert_eq!((first.header("content-type"), first.get("set-cookie")), ("text/xml; charset=utf-8", None));
+    let listening = page.http("POST /amq", &[FORM], LISTEN).await.expect("200", "");
+    assert!(listening.header("set-cookie").ends_with("; HttpOnly; SameSite=Strict"));
+    page.http("GET /amq?timeout=0", &[&returned_cookie(&listening)], "").await.expect("200", "listeners='1'");
+}
+
+#[tokio::test]
+async fn form_can_hold_a_burst_of_commands_and_a_large_response_has_a_short_receipt() {
+    let server = Server::start("http", "ajax=true").await;
+    let text = "x".repeat(200);
+    let sends: String = (1..=400).map(|n| format!("&d{n}=queue://q&m{n}={text}&t{n}=send")).collect();
+    post(server.url(), &[], &format!("destination=queue://q&message={}&type=send{sends}", text.repeat(10)))
+        .await
+        .expect("200", "");
+    wait_until("the messages", || server.stats("q").pending == 401).await;
+    post(server.url(), &[], LISTEN).await.expect("200", "");
+    assert!(poll(server.url(), &[], "").await.header("set-cookie").contains("Max-Age=4;"));
 }
 
 #[tokio::test]
 async fn waiting_poll_gets_the_matching_messages_of_a_later_listener() {
     let server = Server::start("http", "ajax=true").await;
     let url = server.url();
-    let first = Peer::open(url).await.http("GET /amq?timeout=1", &[], "").await.expect("200", "");
-    assert!(first.header("set-cookie").ends_with("; HttpOnly; SameSite=Strict"));
-    assert_eq!((first.header("content-type"), elements(&first)), ("text/xml; charset=utf-8", ""));
-
     let commands = async {
         let listen = "destination=t&message=a&type=listen&d1=channel://q&m1=b&t1=listen";
         post(url, &["selector: n = 2"], listen).await.expect("200", "<ajax-response>");
@@ -62,13 +82,13 @@ async fn messages_stay_in_their_queue_until_a_poll_returns_their_receipt() {
     let url = server.url();
     post(url, &[], &format!("{LISTEN}&d1=queue://q&m1=order&t1=send")).await.expect("200", "");
     let lost = poll(url, &[], "").await.expect("200", ">order<");
-    assert!(lost.header("set-cookie").contains("Max-Age=4"));
+    assert!(lost.header("set-cookie").contains("Max-Age=60;"));
     assert_eq!(elements(&poll(url, &[], "timeout=0").await), "");
     server.clock.advance(Duration::from_secs(10));
     poll(url, &[], "").await.expect("200", ">order<");
 
     // The receipt of an earlier response does not count.
-    poll(url, &[&receipt_cookie(&lost)], "timeout=0").await.expect("200", "");
+    poll(url, &[&returned_cookie(&lost)], "timeout=0").await.expect("200", "");
     server.clock.advance(Duration::from_secs(10));
     poll(url, &[], "").await.expect("200", ">order<");
 
@@ -78,11 +98,11 @@ async fn messages_stay_in_their_queue_until_a_poll_returns_their_receipt() {
         server.broker.consumers().is_empty()
     })
     .await;
-    server.clock.advance(Duration::from_secs(10));
     assert_eq!(server.stats("q").acknowledged, 0);
     post(url, &[], LISTEN).await.expect("200", "");
+    server.clock.advance(Duration::from_secs(10));
     let received = poll(url, &[], "").await.expect("200", ">order<");
-    poll(url, &[&receipt_cookie(&received)], "timeout=0").await.expect("200", "");
+    poll(url, &[&returned_cookie(&received)], "timeout=0").await.expect("200", "");
     wait_until("the acknowledgement", || server.stats("q").acknowledged == 1).await;
 }
 
@@ -115,6 +135,7 @@ async fn only_a_well_formed_body_is_inserted_as_xml() {
         ("<?xml version='1.0'?><a b='c'>d</a>", "><a b='c'>d</a>"),
         ("</response><response>%26", ">&lt;/response&gt;&lt;response&gt;&amp;"),
         ("<!DOCTYPE a><a/>", ">&lt;!DOCTYPE a&gt;&lt;a/&gt;"),
+        ("<ajax-response/>", ">&lt;ajax-response/&gt;"),
         ("%00", " encoding='base64'>AA=="),
     ] {
         post(url, &[], &format!("destination=queue://q&message={body}&type=send")).await.expect("200", "");
@@ -122,7 +143,7 @@ async fn only_a_well_formed_body_is_inserted_as_xml() {
         let start = "<response id='&#39;&gt;&lt;' destination='queue://q'";
         assert_eq!(elements(&response), format!("{start}{expected}</response>"));
         assert!(response.header("content-security-policy").contains("sandbox"));
-        cookie = receipt_cookie(&response);
+        cookie = returned_cookie(&response);
     }
 }
 

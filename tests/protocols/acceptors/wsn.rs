@@ -68,13 +68,14 @@ async fn subscription_lasts_until_its_renewed_termination_time() {
     let server = Server::start("http", "wsn=true").await;
     let client = Client { url: server.url(), user: None };
     let pull_point = address(client.call("/wsn", "<CreatePullPoint/>").await);
-    address(client.subscribe(&pull_point, "expiring").await);
+    let expiring = address(client.subscribe(&pull_point, "expiring").await);
     let renewed = address(client.subscribe(&pull_point, "p:orders/eu").await);
     let renew = |time: &str| format!("<Renew><TerminationTime>{time}</TerminationTime></Renew>");
     client.call(&renewed, &renew("P2D")).await.expect("500", "UnacceptableTerminationTimeFault");
     client.call(&renewed, &renew("PT3H")).await.expect("200", "2023-11-15T01:13:20Z");
     server.clock.advance(Duration::from_secs(2 * 3_600));
     server.wait_for_consumers(1).await;
+    client.call(&expiring, &renew("PT1H")).await.expect("500", "ResourceUnknownFault");
 
     let mut peer = Peer::open(server.url()).await;
     peer.http("POST /api/message/orders.eu", &[], "a < b").await.expect("200", "");
@@ -117,6 +118,20 @@ async fn redirect_counts_as_a_failed_push_and_is_not_followed() {
 }
 
 #[tokio::test]
+async fn unreachable_consumer_is_retried_without_a_redelivery() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let origin = format!("https://{}", listener.local_addr().unwrap());
+    let server = Server::start("http", &format!("wsn.pushOrigins={origin}")).await;
+    let client = Client { url: server.url(), user: None };
+    address(client.subscribe(&origin, "t").await);
+    client.notify(&["t"]).await.expect("202", "");
+    // Closing the socket fails the TLS handshake. The clock stands still, so a redelivery would never happen.
+    for _ in 0..2 {
+        drop(or_timeout(listener.accept()).await.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn users_need_permissions_and_cannot_reach_the_resources_of_others() {
     let app = start_application(
         "[broker]
@@ -142,5 +157,14 @@ async fn users_need_permissions_and_cannot_reach_the_resources_of_others() {
         ada.notify(&[topic]).await.expect("500", "InvalidTopicExpressionFault");
     }
     assert!(!ada.call(&pull_point, "<GetMessages/>").await.expect("200", "").text().contains("</e>"));
+    ada.notify(&["t", "t"]).await.expect("202", "");
+    or_timeout(async {
+        let mut count = 0;
+        while count != 2 {
+            let pulled = ada.call(&pull_point, "<GetMessages/>").await.expect("200", "");
+            count += pulled.text().matches("</e>").count();
+        }
+    })
+    .await;
     app.stop().await;
 }

@@ -62,7 +62,13 @@ fn notification(identity: &Identity, action: &Action) -> Option<String> {
     };
     let operation = match action {
         Action::Send(message) if message.to.is_topic => notify(&message.to, &message.body()),
-        Action::Subscribe { to, .. } if to.is_topic => "<CreatePullPoint/>".to_owned(),
+        Action::Subscribe { is_durable: true, .. } => "<CreatePullPoint/>".to_owned(),
+        // Nothing listens on this port, so the subscription's backlog grows.
+        Action::Subscribe { to, .. } if to.is_topic => format!(
+            "<Subscribe><ConsumerReference><Address xmlns='http://www.w3.org/2005/08/addressing'>http://127.0.0.1:1\
+             </Address></ConsumerReference><Filter><TopicExpression>{}</TopicExpression></Filter></Subscribe>",
+            to.name
+        ),
         Action::Bomb(to) => notify(to, &"<a/>".repeat(20_000)).replace("</a>", &"<a>".repeat(20_000)),
         _ => return None,
     };
@@ -73,10 +79,13 @@ fn notification(identity: &Identity, action: &Action) -> Option<String> {
     Some(request(identity, "POST /wsn", "text/xml", &body))
 }
 
-/// Returns a request that publishes to `topic` through WS-Notification.
-pub(super) fn notify(identity: &Identity, topic: &str) -> String {
+/// Returns the requests that subscribe and publish to `topic` through WS-Notification.
+pub(super) fn subscribe_and_notify(identity: &Identity, topic: &str) -> String {
     let to = Place { is_topic: true, ..Place::queue(topic) };
-    notification(identity, &Action::Send(Outgoing::to(to))).unwrap()
+    let subscribe = Action::Subscribe { to: to.clone(), selector: None, is_durable: false };
+    [subscribe, Action::Send(Outgoing::to(to))]
+        .map(|action| notification(identity, &action).unwrap())
+        .concat()
 }
 
 impl Protocol for Rest {

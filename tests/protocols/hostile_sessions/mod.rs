@@ -43,7 +43,7 @@ use crate::{MEASUREMENT, MEMORY, MIB};
 const MAX_MEMORY_BYTES: usize = 512 * MIB;
 const PASSWORD: &str = "hunter2";
 const CONFIG: &str = "
-listen = ['auto://127.0.0.1:0?ajax=true&wsn=true', 'xmpp://127.0.0.1:0', 'udp://127.0.0.1:0']
+listen = ['auto://127.0.0.1:0?ajax=true&wsn.pushOrigins=http://127.0.0.1:1', 'xmpp://127.0.0.1:0', 'udp://127.0.0.1:0']
 users.guest = { password = 'hunter2' }
 users.eve = { password = 'hunter2', groups = ['eve'] }
 users.alice = { password = 'hunter2', groups = ['alice'] }
@@ -255,8 +255,11 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
     wait_until(&format!("{} has received", kind.name), || stats().in_flight == 1).await;
     if kind.name == "rest" {
         let (topic, eve) = (Destination::topic(&name).unwrap(), Identity { user: "eve", number: 0 });
-        client.writer.write_all(http::notify(&eve, &name).as_bytes()).await.unwrap();
-        wait_until("a notification is published", || broker.counts(&topic).is_some()).await;
+        client.writer.write_all(http::subscribe_and_notify(&eve, &name).as_bytes()).await.unwrap();
+        wait_until("a notification is published", || broker.counts(&topic).unwrap_or_default().enqueued == 1)
+            .await;
+        wait_until("wsn has subscribed", || broker.consumers().iter().any(|it| it.destination == topic))
+            .await;
     }
     if kind.has_temporary_destinations {
         let temporary = Place { is_topic: true, is_temporary: true, name: "calibration".to_owned() };

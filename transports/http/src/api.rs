@@ -19,6 +19,7 @@ use utoipa_axum::routes;
 
 use crate::browser::OPENAPI_PATH;
 use crate::caller::{Caller, Context};
+use crate::consumer::Taken;
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
 use crate::registry::Lease;
@@ -210,7 +211,12 @@ async fn receive(
         registry.unsubscribe(&key);
     }
     let Some(dispatch) = received? else { return Ok(StatusCode::NO_CONTENT.into_response()) };
-    let response = message::encode(&dispatch.message, dispatch.delivery_count, text_type);
+    let (mut taken, mut meter) =
+        (Taken(vec![(Arc::clone(&consumer), dispatch.number)]), caller.output_meter());
+    body::make_room(&mut meter, dispatch.message.size()).await;
+    taken.0.clear();
+    let (headers, content) = message::encode(&dispatch.message, dispatch.delivery_count, text_type);
+    let response = (headers, body::charged(content, meter)).into_response();
     let Some(duration) = lease else {
         consumer.acknowledge(dispatch.number).await?;
         return Ok(response);

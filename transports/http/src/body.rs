@@ -1,6 +1,6 @@
-//! Reads a request body within the limits on size, memory and time.
+//! Reads a request body within the limits on size, memory and time, and charges a response body to its user.
 
-use axum::body::{Body, HttpBody};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
 use corriere_net::driver::{Meter, SMALL_FRAME_BYTES, TransferDeadline};
 use futures_util::StreamExt;
@@ -33,14 +33,51 @@ pub(crate) async fn read(body: Body, max_bytes: usize, meter: &mut Meter) -> Res
     Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason))
 }
 
+/// Waits until a response may grow to `bytes`. A small response never waits, so that one client that does not read
+/// cannot stop all others of its user.
+pub(crate) async fn make_room(meter: &mut Meter, bytes: usize) {
+    if bytes > SMALL_FRAME_BYTES {
+        meter.reserve(bytes).await;
+    }
+}
+
+/// Returns a body that `meter` is charged for until the socket has taken it.
+pub(crate) fn charged(content: Vec<u8>, mut meter: Meter) -> Body {
+    meter.set_buffered(content.len());
+    meter.release();
+    Body::from(Bytes::from_owner(Charged { content, _meter: meter }))
+}
+
+struct Charged {
+    content: Vec<u8>,
+    _meter: Meter,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use axum::response::IntoResponse;
     use corriere_net::driver::Budget;
+    use futures_util::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn large_response_waits_until_an_unread_one_is_gone() {
+        let budget = Budget::new(SMALL_FRAME_BYTES);
+        let has_room = |bytes| make_room(&mut budget.output_meter(), bytes).now_or_never().is_some();
+        let unread = charged(vec![0; 2 * SMALL_FRAME_BYTES], budget.output_meter());
+        assert!(has_room(SMALL_FRAME_BYTES) && !has_room(SMALL_FRAME_BYTES + 1));
+        drop(unread);
+        assert!(has_room(SMALL_FRAME_BYTES + 1));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn slowly_sent_body_times_out() {

@@ -41,8 +41,7 @@ pub(crate) async fn guard(
     if let Some(origin) = &origin {
         allowed.check(origin.as_bytes()).map_err(|reason| Error::new(StatusCode::FORBIDDEN, reason))?;
     } else if request.uri().path() != OPENAPI_PATH && may_be_cross_site(request.headers()) {
-        let reason = "a browser must send the `Origin` header; use CORS, or receive with the DELETE method";
-        return Err(Error::new(StatusCode::FORBIDDEN, reason));
+        check_same_origin_script(&allowed, request.headers())?;
     }
     let mut response = match *request.method() {
         Method::OPTIONS => (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(),
@@ -62,15 +61,23 @@ fn may_be_cross_site(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
     }
-    // Only a script can set this header, and a script of another origin would also cause an `Origin` header.
-    if headers.get("x-requested-with").is_some_and(|value| value == "XMLHttpRequest") {
-        return false;
-    }
     // Over plain HTTP, browsers send `Sec-Fetch-Site` only to `localhost`. Every browser's user agent contains
     // "Gecko". Testing for "Mozilla" would also reject PowerShell.
     headers
         .get(header::USER_AGENT)
         .is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))
+}
+
+/// Rejects a browser's request without an `Origin` header, unless a script of the broker's own origin has sent it.
+fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
+    // Only a script can set this header, and a script of another origin would also cause an `Origin` header.
+    let is_script = headers.get("x-requested-with").is_some_and(|value| value == "XMLHttpRequest");
+    if !is_script || headers.contains_key("sec-fetch-site") {
+        let reason = "a browser must send the `Origin` header; use CORS, or receive with the DELETE method";
+        return Err(Error::new(StatusCode::FORBIDDEN, reason));
+    }
+    // DNS rebinding would give any site the broker's origin.
+    check_host(allowed, headers)
 }
 
 /// Rejects a request unless its `Host` header is `localhost`, an IP address or the host of an allowed origin.
@@ -90,8 +97,22 @@ pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Resul
         return Ok(());
     }
     let host = excerpt(host);
-    let reason = format!(
-        "host `{host}` is not allowed without authentication; add `http://{host}` to `allowedOrigins`"
-    );
+    let reason = format!("host `{host}` is not allowed; add `http://{host}` to `allowedOrigins`");
     Err(Error::new(StatusCode::FORBIDDEN, reason))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_without_an_origin_header_needs_a_host_that_cannot_be_rebound() {
+        let allowed: AllowedOrigins = "http://shop.example".parse().unwrap();
+        for (host, is_allowed) in [("shop.example", true), ("10.0.0.1:8080", true), ("evil.example", false)] {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::HOST, HeaderValue::from_static(host));
+            headers.insert("x-requested-with", HeaderValue::from_static("XMLHttpRequest"));
+            assert_eq!(check_same_origin_script(&allowed, &headers).is_ok(), is_allowed, "{host}");
+        }
+    }
 }

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use corriere_core::provider::{ConnectOptions, Password, ProviderError};
-use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector};
+use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector, TransactionId};
 use corriere_net::driver::{BUFFERED_BYTES_SETTING, Meter};
 use corriere_net::{BrokerContext, Client, Upstream, inbound_channel, web};
 use futures_util::FutureExt;
@@ -124,27 +124,45 @@ impl Caller {
         self.peer.client.budget().input_meter()
     }
 
+    /// Creates a meter that charges the response to its user's memory budget.
+    pub(crate) fn output_meter(&self) -> Meter {
+        self.peer.client.budget().output_meter()
+    }
+
     /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
     /// is blocking the send, the message is discarded.
     pub(crate) async fn send(&self, mut message: Message, mut meter: Meter) -> Result<MessageId> {
-        // A small body is read even if the user's budget is full, so its send must not block.
-        let may_block = !meter.is_full(message.size(), false);
-        meter.set_buffered(message.size());
-        meter.release();
+        let may_block = charge(&mut meter, message.size());
         let upstream = self.take_producer().await?;
         let id = upstream.next_message_id();
         message.headers_mut().message_id = Some(id.clone());
-        match upstream.send(message, None, (!may_block).then_some(Duration::ZERO)).await {
-            Ok(_) => {}
-            Err(error) if !may_block && error.is_resource_exhausted() => {
-                let reason =
-                    format!("{error}; too many sends are already waiting ({BUFFERED_BYTES_SETTING})");
-                return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason));
-            }
-            Err(error) => return Err(error.into()),
-        }
+        send_on(&upstream, message, None, may_block).await?;
         *self.peer.producer.lock() = Some((self.user.clone(), upstream));
         Ok(id)
+    }
+
+    /// Sends all of the messages or none. An error or a cancellation drops the provider connection, which rolls back.
+    #[cfg(feature = "wsn")]
+    pub(crate) async fn send_all(&self, messages: Vec<Message>, mut meter: Meter) -> Result {
+        use corriere_core::provider::Command;
+
+        let may_block = charge(&mut meter, messages.iter().map(Message::size).sum());
+        let upstream = self.take_producer().await?;
+        let mut transaction = None;
+        if messages.len() > 1 {
+            // The connection is reused, so each transaction needs a new number.
+            let id = TransactionId::Local(upstream.next_message_id().sequence);
+            upstream.submit(Command::Begin { transaction: id.clone() }).await?;
+            transaction = Some(id);
+        }
+        for message in messages {
+            send_on(&upstream, message, transaction.clone(), may_block).await?;
+        }
+        if let Some(transaction) = transaction {
+            upstream.submit(Command::Commit { transaction, one_phase: true }).await?;
+        }
+        *self.peer.producer.lock() = Some((self.user.clone(), upstream));
+        Ok(())
     }
 
     /// Opens a consumer on its own provider connection, so that the consumer can outlive the socket.
@@ -155,5 +173,30 @@ impl Caller {
     ) -> Result<Arc<Consumer>> {
         let (client, provider) = (self.peer.client.fork(), &*self.context.broker.provider);
         Consumer::open(client, provider, self.credentials.clone(), destination, selector).await.map(Arc::new)
+    }
+}
+
+/// Charges `meter` for messages of `bytes` bytes, and returns whether their sends may block. A small body is read even
+/// if the user's budget is full, so its send then must not.
+fn charge(meter: &mut Meter, bytes: usize) -> bool {
+    let may_block = !meter.is_full(bytes, false);
+    meter.set_buffered(bytes);
+    meter.release();
+    may_block
+}
+
+async fn send_on(
+    upstream: &Upstream,
+    message: Message,
+    transaction: Option<TransactionId>,
+    may_block: bool,
+) -> Result {
+    match upstream.send(message, transaction, (!may_block).then_some(Duration::ZERO)).await {
+        Ok(_) => Ok(()),
+        Err(error) if !may_block && error.is_resource_exhausted() => {
+            let reason = format!("{error}; too many sends are already waiting ({BUFFERED_BYTES_SETTING})");
+            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason))
+        }
+        Err(error) => Err(error.into()),
     }
 }

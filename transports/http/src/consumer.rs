@@ -1,6 +1,7 @@
 //! A consumer that pulls one message per request and never prefetches.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -38,6 +39,17 @@ struct Buffer {
     deliveries: VecDeque<Dispatch>,
     /// The generation counter that detects stale dispatches. See [`Dispatch::epoch`].
     epoch: u32,
+}
+
+/// The deliveries of an unfinished request. They return to the broker if it fails or is cancelled.
+pub(crate) struct Taken(pub(crate) Vec<(Arc<Consumer>, u64)>);
+
+impl Drop for Taken {
+    fn drop(&mut self) {
+        for (consumer, number) in &self.0 {
+            drop(consumer.release(*number, "the HTTP request did not complete"));
+        }
+    }
 }
 
 impl Consumer {

@@ -21,7 +21,7 @@ pub fn fuzz(data: &[u8]) {
     else {
         return;
     };
-    let response = message::encode(&message, 1, "text/plain");
-    serde_json::from_slice::<serde_json::Value>(response.headers()["properties"].as_bytes())
+    let (headers, _) = message::encode(&message, 1, "text/plain");
+    serde_json::from_slice::<serde_json::Value>(headers["properties"].as_bytes())
         .expect("the properties should be valid JSON");
 }

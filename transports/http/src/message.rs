@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use axum::response::{IntoResponse, Response};
 use corriere_core::{DestinationKind, Message, Timestamp};
 use corriere_net::mapping::{self, BodyType, MAX_HEADER_BYTES, MappingError};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -121,8 +120,12 @@ fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp)
     Ok(mapping::set_header(message, name, value)?)
 }
 
-/// Builds the response for a received message. `text_type` is the default media type for a text body.
-pub(crate) fn encode(message: &Message, delivery_count: u32, text_type: &'static str) -> Response {
+/// Returns the headers and the body that deliver a message. `text_type` is the default media type for a text body.
+pub(crate) fn encode(
+    message: &Message,
+    delivery_count: u32,
+    text_type: &'static str,
+) -> (HeaderMap, Vec<u8>) {
     let (jms, mut headers) = (message.headers(), HeaderMap::new());
     let (body_type, body) = mapping::encode_body(message.body());
     let is_safe =
@@ -154,7 +157,7 @@ pub(crate) fn encode(message: &Message, delivery_count: u32, text_type: &'static
         }
     };
     headers.insert("content-type", content_type);
-    (headers, body.into_owned()).into_response()
+    (headers, body.into_owned())
 }
 
 /// Sets a header to the percent-encoded `value`. Does nothing if `value` is `None` or `name` is not a valid

@@ -27,6 +27,11 @@ impl Parameters {
     /// Parses and adds URL-encoded parameters. Rejects invalid UTF-8, because lossy decoding would corrupt
     /// the message.
     pub(crate) fn add_form(&mut self, form: &[u8]) -> Result {
+        self.add_form_up_to(form, MAX_HEADERS)
+    }
+
+    /// Does the same as [`Self::add_form`], with another limit on the number of parameters.
+    pub(crate) fn add_form_up_to(&mut self, form: &[u8], max_count: usize) -> Result {
         let decode = |part: Option<&[u8]>| {
             let spaced: Vec<_> =
                 part.unwrap_or_default().iter().map(|&it| if it == b'+' { b' ' } else { it }).collect();
@@ -39,12 +44,16 @@ impl Parameters {
             if self.0.contains_key(&name) {
                 return Err(Error::bad_request(format!("duplicate parameter `{}`", excerpt(&name))));
             }
-            if self.0.len() == MAX_HEADERS {
-                return Err(Error::bad_request(format!("request has more than {MAX_HEADERS} parameters")));
+            if self.0.len() >= max_count {
+                return Err(Error::bad_request(format!("request has more than {max_count} parameters")));
             }
             self.0.insert(name, value);
         }
         Ok(())
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
     }
 
     /// Returns the total size of the names and values, in bytes.

@@ -2,7 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_core::{Body, Destination, DestinationKind, xml};
-use corriere_net::mapping::{self, BodyType, MappingError};
+use corriere_net::mapping::{self, BodyType, MAX_HEADERS, MappingError};
 
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
@@ -10,6 +10,10 @@ use crate::parameters::Parameters;
 const MAX_ID_BYTES: usize = 256;
 /// The size of the largest body that is checked for being XML. The check keeps a worker thread busy.
 const MAX_XML_BYTES: usize = 1024 * 1024;
+/// The size of the largest body that is sent as text. Escaping can make it six times as large.
+const MAX_TEXT_BYTES: usize = 8 * 1024 * 1024;
+/// `amq.js` and jQuery discard a whole response that has an element with one of these names inside.
+const RESERVED_NAMES: [&str; 2] = ["ajax-response", "parsererror"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
@@ -58,6 +62,9 @@ pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>>
     if !commands.iter().any(|command| command.verb == Verb::Send) {
         std::mem::take(parameters).finish()?;
     }
+    if parameters.count() > MAX_HEADERS {
+        return Err(Error::bad_request(format!("the form has more than {MAX_HEADERS} properties")));
+    }
     Ok(commands)
 }
 
@@ -82,7 +89,7 @@ pub(super) fn check_id(parameter: &str, id: &str) -> Result {
 pub(super) fn element(id: &str, destination: &Destination, body: &Body) -> String {
     let (body_type, bytes) = mapping::encode_body(body);
     let (encoding, content) = match str::from_utf8(&bytes) {
-        Ok(text) if body_type == BodyType::Text && text.len() <= MAX_XML_BYTES => match xml::parse(text, 1) {
+        Ok(text) if body_type == BodyType::Text && may_be_inserted(text) => match xml::parse(text, 1) {
             Ok(root) => ("", root.to_document()),
             Err(_) => encode_text(text),
         },
@@ -93,8 +100,16 @@ pub(super) fn element(id: &str, destination: &Destination, body: &Body) -> Strin
     format!("<response id='{id}' destination='{destination}'{encoding}>{content}</response>")
 }
 
+fn may_be_inserted(text: &str) -> bool {
+    text.len() <= MAX_XML_BYTES && !RESERVED_NAMES.iter().any(|name| text.contains(name))
+}
+
 fn encode_text(text: &str) -> (&'static str, String) {
-    if xml::is_text(text) { ("", xml::escape(text)) } else { encode_bytes(text.as_bytes()) }
+    if text.len() <= MAX_TEXT_BYTES && xml::is_text(text) {
+        ("", xml::escape(text))
+    } else {
+        encode_bytes(text.as_bytes())
+    }
 }
 
 fn encode_bytes(bytes: &[u8]) -> (&'static str, String) {

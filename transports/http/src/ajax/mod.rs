@@ -1,6 +1,6 @@
 //! The protocol of ActiveMQ's `amq.js` script. A `POST` carries commands, and a `GET` polls for messages.
 //!
-//! The protocol has no acknowledgements, so each response with messages sets a short-lived cookie with a receipt.
+//! The protocol has no acknowledgements, so each response with messages sets a cookie with a receipt.
 //! The next poll acknowledges those messages if it returns the receipt, and releases them otherwise. A client that
 //! cannot use cookies passes the parameters `session` and `receipt` instead.
 
@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::RawQuery;
-use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use corriere_core::Selector;
 use corriere_net::SMALL_FRAME_BYTES;
+use corriere_net::driver::Meter;
 
 pub use self::format::fuzz_ajax;
 use self::format::{Command, Verb};
-use self::session::SessionKey;
 pub(crate) use self::session::Sessions;
+use self::session::{IDLE_TIMEOUT, SessionKey};
 use crate::caller::{Caller, Context};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
@@ -30,13 +31,21 @@ use crate::{body, message};
 
 /// The default and the maximum time for which a poll waits, as in ActiveMQ.
 const MAX_WAIT: Duration = Duration::from_secs(25);
+/// The time for which a poll without a session waits. The page's next poll may have the cookie of its first command.
+const MAX_WAIT_WITHOUT_SESSION: Duration = Duration::from_secs(1);
+/// The size of the largest form that the broker reads before it checks a permission. `amq.js` sends all commands
+/// that have accumulated in one form, and sends nothing more after an error.
+const MAX_FORM_BYTES: usize = 1024 * 1024;
+const MAX_FORM_FIELDS: usize = 30_000;
+/// The memory that a waiting command takes in addition to its text and the name of its destination.
+const COMMAND_BYTES: usize = 256;
 const SESSION_COOKIE: &str = "amq-session";
 const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict";
-/// A browser also stores the cookie of a response that breaks off after its headers. `amq.js` then waits five seconds
-/// before it polls again, by which time the cookie must have expired.
-const RECEIPT_COOKIE_SECS: u32 = 4;
-
-type Cookies = Vec<(HeaderName, String)>;
+/// The size up to which a response travels in one packet with its headers, so that its cookie proves its arrival.
+const SINGLE_PACKET_BYTES: usize = 1024;
+/// A browser also stores the cookie of a larger response that breaks off after its headers. `amq.js` then waits five
+/// seconds before it polls again, by which time the cookie must have expired.
+const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes() -> MethodRouter<Arc<Context>> {
     get(poll).post(execute)
@@ -44,7 +53,7 @@ pub(crate) fn routes() -> MethodRouter<Arc<Context>> {
 
 async fn poll(caller: Caller, RawQuery(query): RawQuery, headers: HeaderMap) -> Result<Response> {
     let mut parameters = Parameters::from_query(query.as_deref())?;
-    let (key, mut cookies) = take_session(&caller, &mut parameters, &headers)?;
+    let (id, client_id) = take_session(&mut parameters, &headers)?;
     let wait = parameters.take_duration("timeout")?.unwrap_or(MAX_WAIT).min(MAX_WAIT);
     let receipt = parameters.take("receipt");
     // The script adds the date and a random number to bypass caches.
@@ -52,20 +61,26 @@ async fn poll(caller: Caller, RawQuery(query): RawQuery, headers: HeaderMap) -> 
     parameters.take("r");
     parameters.finish()?;
 
-    let registry = &caller.context.registry;
-    let session = registry.ajax.open(key, registry)?;
+    let (registry, mut meter) = (&caller.context.registry, caller.output_meter());
+    // Only a command starts a session. A page's first poll and first command overlap, so their cookies would race.
+    let Some(id) = id else {
+        tokio::time::sleep(wait.min(MAX_WAIT_WITHOUT_SESSION)).await;
+        return Ok(respond(None, " listeners='0'", "", meter));
+    };
+    let session = registry.ajax.open((caller.user.clone(), id, client_id), registry)?;
     let receipt = receipt.as_deref().or_else(|| cookie(&headers, &session.receipt_cookie));
     let (elements, receipt) = tokio::select! {
-        polled = Box::pin(session.poll(receipt, wait)) => polled?,
+        polled = Box::pin(session.poll(receipt, wait, &mut meter)) => polled?,
         reason = caller.user.lapsed() => return Err(Error::new(StatusCode::UNAUTHORIZED, reason)),
     };
+    let mut new_cookie = None;
     if !elements.is_empty() {
-        let name = &session.receipt_cookie;
-        let value = format!("{name}={receipt}; Max-Age={RECEIPT_COOKIE_SECS}; {COOKIE_ATTRIBUTES}");
-        cookies.push((header::SET_COOKIE, value));
+        let lifetime =
+            if elements.len() <= SINGLE_PACKET_BYTES { IDLE_TIMEOUT } else { SHORT_RECEIPT_LIFETIME };
+        new_cookie = Some(format!("{}={receipt}; Max-Age={}", session.receipt_cookie, lifetime.as_secs()));
     }
     let attributes = format!(" receipt='{receipt}' listeners='{}'", session.listener_count());
-    Ok(respond(cookies, &attributes, &elements))
+    Ok(respond(new_cookie, &attributes, &elements, meter))
 }
 
 /// Executes the commands of a form in order, and stops at the first that fails.
@@ -80,34 +95,45 @@ async fn execute(
         return Err(Error::bad_request("expected the content type `application/x-www-form-urlencoded`"));
     }
     let mut parameters = Parameters::from_query(query.as_deref())?;
-    let mut max_bytes = SMALL_FRAME_BYTES;
-    if body.size_hint().lower() > SMALL_FRAME_BYTES as u64 {
-        // Only a user who may send can make the broker read a large form.
-        let Some(name) = parameters.clone().take("destination") else {
-            let reason =
-                format!("a form of more than {SMALL_FRAME_BYTES} bytes needs `destination` in the URL");
+    let (mut max_bytes, declared) = (options.max_body_bytes.min(MAX_FORM_BYTES), body.size_hint().lower());
+    // Only a user who may send can make the broker read a larger form.
+    match parameters.clone().take("destination") {
+        Some(name) if declared > SMALL_FRAME_BYTES as u64 => {
+            caller.check_write(&format::destination(&name)?).await?;
+            max_bytes = options.max_body_bytes;
+        }
+        None if declared > MAX_FORM_BYTES as u64 => {
+            let reason = format!("a form of more than {MAX_FORM_BYTES} bytes needs `destination` in the URL");
             return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
-        };
-        caller.check_write(&format::destination(&name)?).await?;
-        max_bytes = options.max_body_bytes;
+        }
+        _ => {}
     }
     let mut meter = caller.meter();
     let form = body::read(body, max_bytes, &mut meter).await?;
-    parameters.add_form(&form)?;
+    parameters.add_form_up_to(&form, MAX_FORM_FIELDS)?;
     drop(form);
-    let (key, cookies) = take_session(&caller, &mut parameters, &headers)?;
+    let (id, client_id) = take_session(&mut parameters, &headers)?;
+    let (is_new, id) = (id.is_none(), id.unwrap_or_else(random_id));
+    let new_cookie = is_new.then(|| format!("{SESSION_COOKIE}={id}"));
+    let key: SessionKey = (caller.user.clone(), id, client_id);
     let selector = parameters.take_or_header("selector", &headers).unwrap_or_default();
     let selector = Selector::parse_converting(&selector).map_err(Error::bad_request)?;
     let commands = format::take_commands(&mut parameters)?;
 
     // A send can block, and the later messages stay charged to the user meanwhile.
-    let mut waiting_bytes = commands.iter().map(|command| command.text.len()).sum::<usize>();
+    let size = |command: &Command| COMMAND_BYTES + command.destination.name().len() + command.text.len();
+    let mut waiting_bytes = commands.iter().map(size).sum::<usize>();
     meter.set_buffered(waiting_bytes + parameters.size());
     meter.release();
-    for Command { verb, destination, text } in commands {
-        waiting_bytes -= text.len();
+    for command in commands {
+        waiting_bytes -= size(&command);
+        let Command { verb, destination, text } = command;
         match verb {
             Verb::Send => {
+                // Decoding a large map or stream is expensive.
+                if text.len() > SMALL_FRAME_BYTES {
+                    caller.check_write(&destination).await?;
+                }
                 let now = broker.provider.clock().now();
                 let mut message = message::decode(parameters.clone(), None, text.as_bytes(), now)?;
                 drop(text);
@@ -122,29 +148,16 @@ async fn execute(
             Verb::Unlisten => registry.ajax.unlisten(&key, &destination),
         }
     }
-    Ok(respond(cookies, "", ""))
+    Ok(respond(new_cookie, "", "", caller.output_meter()))
 }
 
-/// Returns the session of a request, and the cookie to set if the session is new.
-fn take_session(
-    caller: &Caller,
-    parameters: &mut Parameters,
-    headers: &HeaderMap,
-) -> Result<(SessionKey, Cookies)> {
-    let mut cookies = Cookies::new();
-    let id = match (parameters.take("session"), cookie(headers, SESSION_COOKIE)) {
-        (Some(id), _) => id,
-        (None, Some(id)) => id.to_owned(),
-        (None, None) => {
-            let id = random_id();
-            cookies.push((header::SET_COOKIE, format!("{SESSION_COOKIE}={id}; {COOKIE_ATTRIBUTES}")));
-            id
-        }
-    };
+/// Returns the session id of a request, if it has one, and its `clientId`.
+fn take_session(parameters: &mut Parameters, headers: &HeaderMap) -> Result<(Option<String>, String)> {
+    let id = parameters.take("session").or_else(|| cookie(headers, SESSION_COOKIE).map(str::to_owned));
     let client_id = parameters.take("clientId").unwrap_or_default();
-    format::check_id("session", &id)?;
+    format::check_id("session", id.as_deref().unwrap_or_default())?;
     format::check_id("clientId", &client_id)?;
-    Ok(((caller.user.clone(), id, client_id), cookies))
+    Ok((id, client_id))
 }
 
 fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
@@ -156,7 +169,9 @@ fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
         .find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-fn respond(cookies: Cookies, attributes: &str, elements: &str) -> Response {
+fn respond(new_cookie: Option<String>, attributes: &str, elements: &str, meter: Meter) -> Response {
+    let set_cookie = new_cookie.map(|cookie| (header::SET_COOKIE, format!("{cookie}; {COOKIE_ATTRIBUTES}")));
     let document = format!("<ajax-response{attributes}>{elements}</ajax-response>");
-    ([(header::CONTENT_TYPE, "text/xml; charset=utf-8")], AppendHeaders(cookies), document).into_response()
+    let document = body::charged(document.into_bytes(), meter);
+    ([(header::CONTENT_TYPE, "text/xml; charset=utf-8")], AppendHeaders(set_cookie), document).into_response()
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Destination, Selector, Timestamp};
+use corriere_net::driver::Meter;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -14,13 +15,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::format;
+use crate::body;
 use crate::caller::Caller;
 use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 use crate::registry::{Permit, Registry, User, random_id};
 
 /// How long a session may have no requests before it is closed, which requeues its unacknowledged messages.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most messages in one response, as in ActiveMQ. A session has no more listeners, so each gets a turn.
 const MAX_MESSAGES: usize = 100;
 /// The size from which a response takes no further message.
@@ -141,7 +143,12 @@ impl Session {
 
     /// Settles the previous poll's messages according to `receipt`, and waits up to `wait` for more. Returns their
     /// `response` elements and their receipt. If this call fails or is cancelled, the next poll releases them.
-    pub(super) async fn poll(&self, receipt: Option<&str>, wait: Duration) -> Result<(String, String)> {
+    pub(super) async fn poll(
+        &self,
+        receipt: Option<&str>,
+        wait: Duration,
+        meter: &mut Meter,
+    ) -> Result<(String, String)> {
         let (deadline, mut number) = (Instant::now() + wait, 0);
         self.latest_poll.send_modify(|latest| {
             *latest += 1;
@@ -158,9 +165,10 @@ impl Session {
         let mut elements = String::new();
         loop {
             if let Some((listener, dispatch)) = next.take() {
+                batch.deliveries.push((listener.clone(), dispatch.number));
+                body::make_room(meter, elements.len() + dispatch.message.size()).await;
                 elements +=
                     &format::element(&self.id_of(&listener), &listener.destination, dispatch.message.body());
-                batch.deliveries.push((listener, dispatch.number));
                 // A message that the client cannot handle must not use up the attempts of the others.
                 let is_redelivery = dispatch.delivery_count > 1;
                 if is_redelivery

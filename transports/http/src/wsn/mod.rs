@@ -30,7 +30,7 @@ use self::resources::{Resources, Sink};
 use self::response::{ADDRESSING, fault};
 use crate::body;
 use crate::caller::{Caller, Context};
-use crate::consumer::Consumer;
+use crate::consumer::Taken;
 use crate::error::Error;
 
 const MAX_REQUEST_BYTES: usize = 1024 * 1024;
@@ -93,8 +93,9 @@ async fn serve(
 
     let id = id.map(|Path(id)| id).unwrap_or_default();
     let call = Call { caller, resources, id, origin, version, now };
+    let mut output = call.caller.output_meter();
     let result = match operation {
-        Ok(operation) => Box::pin(call.run(operation, meter)).await,
+        Ok(operation) => Box::pin(call.run(operation, meter, &mut output)).await,
         Err(fault) => Err(fault.into()),
     };
     let (status, envelope) = match result {
@@ -103,6 +104,7 @@ async fn serve(
         Err(Failure::Soap(fault)) => (response::status(&fault, version), version.fault(&fault)),
         Err(Failure::Http(error)) => return Err(error),
     };
+    let envelope = body::charged(envelope.into_bytes(), output);
     Ok((status, [(header::CONTENT_TYPE, version.content_type())], envelope).into_response())
 }
 
@@ -139,6 +141,13 @@ pub fn fuzz(data: &[u8]) {
     }
 }
 
+fn to_message((topic, payload): (Destination, String)) -> Message {
+    let mut message = Message::text(payload);
+    message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
+    message.headers_mut().destination = Some(topic);
+    message
+}
+
 /// An authenticated request.
 struct Call {
     caller: Caller,
@@ -152,7 +161,12 @@ struct Call {
 }
 
 impl Call {
-    async fn run(&self, operation: Operation, meter: Meter) -> Result<Option<response::Reply>, Failure> {
+    async fn run(
+        &self,
+        operation: Operation,
+        input: Meter,
+        output: &mut Meter,
+    ) -> Result<Option<response::Reply>, Failure> {
         let Self { caller, resources, id, origin, now, .. } = self;
         let is_for_broker = matches!(
             operation,
@@ -167,7 +181,7 @@ impl Call {
         };
         Ok(Some(match operation {
             Operation::Notify(notifications) => {
-                self.notify(notifications, meter).await?;
+                self.caller.send_all(notifications.into_iter().map(to_message).collect(), input).await?;
                 return Ok(None);
             }
             Operation::Subscribe { consumer, topic, ends } => {
@@ -188,37 +202,13 @@ impl Call {
             }
             Operation::GetMessages { maximum } => {
                 let sources = resources.sources(&caller.user, id, *now).ok_or_else(unknown)?;
-                response::Reply::messages(self.pull(sources, maximum).await?)
+                response::Reply::messages(self.pull(sources, maximum, output).await?)
             }
             Operation::DestroyPullPoint => {
                 resources.destroy_pull_point(&caller.user, id).ok_or_else(unknown)?;
                 response::Reply::PULL_POINT_DESTROYED
             }
         }))
-    }
-
-    async fn notify(
-        &self,
-        notifications: Vec<(Destination, String)>,
-        mut meter: Meter,
-    ) -> Result<(), Failure> {
-        // A denied topic must fail the request before any of its messages is published.
-        for (topic, _) in notifications.iter().skip(1) {
-            self.caller.check_write(topic).await?;
-        }
-        // Each send charges its own message, and `meter` those that follow it.
-        let mut waiting: usize = notifications.iter().map(|(_, payload)| payload.len()).sum();
-        for (topic, payload) in notifications {
-            waiting -= payload.len();
-            meter.set_buffered(waiting);
-            let mut message = Message::text(payload);
-            message
-                .properties_mut_unchecked()
-                .set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
-            message.headers_mut().destination = Some(topic);
-            self.caller.send(message, self.caller.meter()).await?;
-        }
-        Ok(())
     }
 
     /// Creates a subscription for the consumer at `address`, and returns the subscription's own address.
@@ -242,6 +232,7 @@ impl Call {
         &self,
         mut sources: VecDeque<Arc<resources::Source>>,
         maximum: usize,
+        meter: &mut Meter,
     ) -> Result<String, Failure> {
         let _permit = self.caller.context.registry.reserve(self.caller.user.user())?;
         let (mut taken, mut notifications) = (Taken(Vec::new()), String::new());
@@ -252,6 +243,7 @@ impl Call {
             match source.consumer.receive(Duration::ZERO).await {
                 Ok(Some(dispatch)) => {
                     taken.0.push((Arc::clone(&source.consumer), dispatch.number));
+                    body::make_room(meter, notifications.len() + dispatch.message.size()).await;
                     notifications +=
                         &response::notification(&source.address, &source.topic, &dispatch.message);
                     sources.push_back(source);
@@ -273,16 +265,5 @@ impl Call {
             }
         }
         Ok(notifications)
-    }
-}
-
-/// The deliveries of an unfinished `GetMessages` request. They return to the broker if it fails or is cancelled.
-struct Taken(Vec<(Arc<Consumer>, u64)>);
-
-impl Drop for Taken {
-    fn drop(&mut self) {
-        for (consumer, number) in &self.0 {
-            drop(consumer.release(*number, "the `GetMessages` request did not complete"));
-        }
     }
 }

@@ -115,13 +115,13 @@ struct Connection {
 
 /// Posts the messages of `source` one at a time, until the broker ends the subscription.
 pub(super) async fn run(source: &Source, target: &Target, mut meter: Meter) {
-    let (mut connection, mut is_failing) = (None, false);
+    let (mut idle, mut is_failing) = (None, false);
     loop {
-        let wait = if connection.is_some() { IDLE_TIMEOUT } else { POLL_INTERVAL };
+        let wait = if idle.is_some() { IDLE_TIMEOUT } else { POLL_INTERVAL };
         let dispatch = match source.consumer.receive(wait).await {
             Ok(Some(dispatch)) => dispatch,
             Ok(None) => {
-                connection = None;
+                idle = None;
                 continue;
             }
             Err(error) => {
@@ -129,13 +129,22 @@ pub(super) async fn run(source: &Source, target: &Target, mut meter: Meter) {
                 return;
             }
         };
+        // An outage says nothing about the message, so it waits here without using up its attempts.
+        let connection = loop {
+            match in_time(Box::pin(target.reuse_or_connect(idle.take()))).await {
+                Ok(connection) => break connection,
+                Err(error) => target.report(source, &format!("cannot connect: {error}"), &mut is_failing),
+            }
+            sleep(FAILURE_PAUSE).await;
+            if source.consumer.is_revoked() {
+                return;
+            }
+        };
         // Each subscription makes a copy of the message, so the copies count towards the user's memory budget.
         meter.reserve(dispatch.message.size()).await;
         let request = target.request(source, &dispatch.message, &mut meter);
         let posted = match request {
-            Ok(request) => timeout(PUSH_TIMEOUT, Box::pin(target.post(&mut connection, request)))
-                .await
-                .unwrap_or_else(|_| Err("the consumer did not respond in time".into())),
+            Ok(request) => in_time(Box::pin(post(connection, request, &mut idle))).await,
             Err(error) => Err(error),
         };
         meter.set_buffered(0);
@@ -146,17 +155,47 @@ pub(super) async fn run(source: &Source, target: &Target, mut meter: Meter) {
             continue;
         };
         let reason = format!("cannot push the notification: {error}");
-        if !is_failing {
-            let (topic, host) = (source.topic.name(), target.origin.host.as_str());
-            tracing::warn!(topic, host, reason, "WS-Notification consumer is failing");
-        }
-        is_failing = true;
+        target.report(source, &reason, &mut is_failing);
         drop(source.consumer.release(dispatch.number, &reason).await);
         sleep(FAILURE_PAUSE).await;
     }
 }
 
+async fn in_time<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
+    timeout(PUSH_TIMEOUT, step).await.unwrap_or_else(|_| Err("the consumer did not respond in time".into()))
+}
+
+/// Sends a request, and leaves the connection in `idle` if another request can use it.
+async fn post(
+    mut connection: Connection,
+    request: Request<Body>,
+    idle: &mut Option<Connection>,
+) -> Result<(), BoxError> {
+    let response = connection.sender.send_request(request).await?;
+    let status = response.status();
+    if !status.is_success() {
+        return Err(format!("the consumer responded with HTTP {status}").into());
+    }
+    let (mut chunks, mut bytes) = (Body::new(response.into_body()).into_data_stream(), 0);
+    while let Some(chunk) = chunks.next().await {
+        match chunk {
+            Ok(chunk) if bytes + chunk.len() <= MAX_RESPONSE_BYTES => bytes += chunk.len(),
+            _ => return Ok(()),
+        }
+    }
+    *idle = Some(connection);
+    Ok(())
+}
+
 impl Target {
+    /// Logs the first of a series of failures.
+    fn report(&self, source: &Source, reason: &str, is_failing: &mut bool) {
+        if !std::mem::replace(is_failing, true) {
+            let (topic, host) = (source.topic.name(), self.origin.host.as_str());
+            tracing::warn!(topic, host, reason, "WS-Notification consumer is failing");
+        }
+    }
+
     /// Builds the request that delivers `message`, and replaces the reservation of `meter` with its size.
     fn request(
         &self,
@@ -179,35 +218,12 @@ impl Target {
         Ok(request.body(Body::from(envelope))?)
     }
 
-    /// Sends a request, and leaves the connection in `idle` if another request can use it.
-    async fn post(&self, idle: &mut Option<Connection>, request: Request<Body>) -> Result<(), BoxError> {
-        let mut reused = idle.take();
-        if let Some(connection) = &mut reused
-            && connection.sender.ready().await.is_err()
+    async fn reuse_or_connect(&self, idle: Option<Connection>) -> Result<Connection, BoxError> {
+        if let Some(mut connection) = idle
+            && connection.sender.ready().await.is_ok()
         {
-            reused = None;
+            return Ok(connection);
         }
-        let mut connection = match reused {
-            Some(connection) => connection,
-            None => self.connect().await?,
-        };
-        let response = connection.sender.send_request(request).await?;
-        let status = response.status();
-        if !status.is_success() {
-            return Err(format!("the consumer responded with HTTP {status}").into());
-        }
-        let (mut chunks, mut bytes) = (Body::new(response.into_body()).into_data_stream(), 0);
-        while let Some(chunk) = chunks.next().await {
-            match chunk {
-                Ok(chunk) if bytes + chunk.len() <= MAX_RESPONSE_BYTES => bytes += chunk.len(),
-                _ => return Ok(()),
-            }
-        }
-        *idle = Some(connection);
-        Ok(())
-    }
-
-    async fn connect(&self) -> Result<Connection, BoxError> {
         let Origin { is_tls, host, port } = &self.origin;
         let socket = TcpStream::connect((host.as_str(), *port)).await?;
         socket.set_nodelay(true)?;

@@ -110,7 +110,7 @@ impl Resources {
         drop(state);
 
         let (resources, clock) = (Arc::downgrade(self), caller.context.broker.provider.clock());
-        let (mut stopping, meter) = (caller.stopping(), caller.meter());
+        let (mut stopping, meter) = (caller.stopping(), caller.output_meter());
         tokio::spawn(async move {
             let work = async {
                 match target {

@@ -13,7 +13,8 @@ pub(super) const SIMPLE_DIALECT: &str = "http://docs.oasis-open.org/wsn/t-1/Topi
 const ACTIONS: &str = "http://docs.oasis-open.org/wsn/bw-2";
 /// The namespace of the elements that wrap a body that is not XML.
 const WRAPPERS: &str = "urn:corriere:wsn";
-/// The size of the largest body that is checked for being XML. The check keeps a worker thread busy.
+/// The size of the largest body that is sent as XML or text. Checking it keeps a worker thread busy, and escaping can
+/// make it six times as large.
 const MAX_XML_BYTES: usize = 2 * 1024 * 1024;
 
 /// A message from the broker.
@@ -109,8 +110,7 @@ pub(super) fn notification(address: &str, topic: &Destination, message: &Message
 /// the XML around it.
 fn payload(body: &[u8]) -> String {
     let (wrapper, content) = match str::from_utf8(body) {
-        Ok(text) if text.len() > MAX_XML_BYTES && xml::is_text(text) => ("Text", escape(text)),
-        Ok(text) if xml::is_text(text) => match xml::parse(text, 1) {
+        Ok(text) if text.len() <= MAX_XML_BYTES && xml::is_text(text) => match xml::parse(text, 1) {
             Ok(root) => return root.to_document(),
             Err(_) => ("Text", escape(text)),
         },

@@ -48,6 +48,12 @@ impl Budget {
     pub fn input_meter(&self) -> Meter {
         Meter::new(self.clone(), Direction::Input)
     }
+
+    /// Creates a meter for the encoded messages of one response. Blocked sends do not make it wait.
+    #[must_use]
+    pub fn output_meter(&self) -> Meter {
+        Meter::new(self.clone(), Direction::Output)
+    }
 }
 
 impl Meter {
