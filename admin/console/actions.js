@@ -2,7 +2,7 @@
 
 import { request } from "./api.js";
 import { h } from "./dom.js";
-import { number, plural } from "./format.js";
+import { decodeBody, number, plural } from "./format.js";
 import { announceChange, ask, closeDialogs, field, toast } from "./widgets.js";
 
 const SKIP_REASONS = {
@@ -80,6 +80,34 @@ function parseProperties(text) {
   } catch (error) {
     throw new Error(`The properties are not valid JSON: ${error.message}`);
   }
+}
+
+export function editAndRetry(source, message) {
+  // Only a text body can pass through a text area without being changed.
+  const { type, text: original } = decodeBody(message.body);
+  const body = type === "text" && field("Body", "text", { rows: 12 }, "textarea");
+  const input = body && body.querySelector("textarea");
+  if (input) input.value = original;
+  // A text area normalises line breaks, so an edit is detected by comparing with what it shows.
+  const shown = input && input.value;
+  ask({
+    title: "Edit and retry",
+    content: [
+      body || h("p", "This body is not text. Replace it with ", h("code", "corriere retry --file"), "."),
+      field("Properties to set (JSON object)", "properties", { rows: 2, placeholder: '{"region": "eu"}' }, "textarea"),
+      field("Properties to remove (comma-separated)", "removed"),
+    ],
+    confirm: "Retry with changes",
+    async submit({ properties, removed }) {
+      const edit = {
+        id: message.send_id ?? message.id,
+        body: input && input.value !== shown ? { text: input.value } : null,
+        set_properties: parseProperties(properties),
+        remove_properties: removed.split(",").map((name) => name.trim()).filter(Boolean),
+      };
+      report("Retried", await request("POST", `${source}/retry-edited`, edit));
+    },
+  });
 }
 
 export function send(source, name) {

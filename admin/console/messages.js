@@ -1,6 +1,6 @@
 // The message browser. It reads messages only on request, never on the refresh timer.
 
-import { move, purge, retry } from "./actions.js";
+import { editAndRetry, move, purge, retry } from "./actions.js";
 import { get } from "./api.js";
 import { h } from "./dom.js";
 import { bytes, dateTime, decodeBody, hexDump, highlight, plural, typedValue } from "./format.js";
@@ -40,8 +40,10 @@ function showMessage(source, name, { message, state, size, failed_deliveries }) 
     const [valueType, valueText] = typedValue(value);
     return [key, [valueText, " ", badge(valueType)]];
   });
+  const canRetry = isQueue(source) && (cause != null || state === "parked");
   const actions = [
-    isQueue(source) && (cause != null || state === "parked") && button("Retry", () => retry(source, filter), "primary"),
+    canRetry && button("Retry", () => retry(source, filter), "primary"),
+    canRetry && button("Edit", () => editAndRetry(source, message)),
     isQueue(source) && button("Move", () => move(source, name, filter)),
     button("Delete", () => purge(source, name, filter), "caution"),
     h("button", { onclick: closeDialogs, autofocus: true }, "Close"),

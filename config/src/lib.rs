@@ -54,7 +54,7 @@ pub use tables::{
     RateLimitSettings, ReplicationConfig, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
     UserKeys, VirtualTopicConfig,
 };
-pub use value::boolean;
+pub use value::{boolean, parse_duration};
 
 /// The name of the default template, which is created if the application defines none.
 pub const DEFAULT_TEMPLATE: &str = "jms_template";

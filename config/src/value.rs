@@ -71,7 +71,9 @@ pub(crate) fn size(value: &Value) -> Option<u64> {
     }
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
+/// Parses a duration such as `20s`, `500ms` or `1h30m`.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     let mut total = Duration::ZERO;
     if rest.is_empty() {

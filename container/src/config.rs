@@ -11,7 +11,7 @@ pub use corriere_config::{
     MessageConverterConfig, Named, NetworkConfig, OidcConfig, Origin, PatternConfig, PermissionConfig,
     PolicyConfig, PrefetchConfig, Preset, RateLimitSettings, ReplicationConfig, ReplyConfig, Setting,
     StoreConfig, TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, VirtualTopicConfig,
-    json_schema,
+    json_schema, parse_duration,
 };
 pub(crate) use corriere_config::{
     ConfigErrors, DEFAULT_CONTAINER, DEFAULT_TEMPLATE, ListenerDefaults, MASK, boolean, external_redaction,

@@ -14,8 +14,8 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
-    Incomplete, backup, broker, export, messages, migrate, operations, perf, resources, scheduled, store,
-    transactions, user,
+    Incomplete, backup, broker, destinations, export, messages, migrate, operations, perf, resources,
+    scheduled, status, store, transactions, user,
 };
 use crate::terminal::Terminal;
 
@@ -44,28 +44,32 @@ enum Command {
     /// Inspect or change a replicated cluster.
     #[cfg(feature = "replication")]
     Cluster(commands::cluster::Options),
+    /// Print a summary of a running broker: its load, its use of memory and disk, and its stalled queues.
+    Status(status::Status),
     /// Send messages to a queue or topic.
     Send(messages::Send),
     /// Remove messages from a queue and print them.
     Receive(messages::Receive),
     /// Print the messages of a queue without removing them.
     Browse(messages::Browse),
-    /// List or delete queues.
-    Queues(resources::Manage<resources::DestinationName>),
-    /// List or delete topics.
-    Topics(resources::Manage<resources::DestinationName>),
+    /// List, show, create, pause, resume or delete queues.
+    Queues(destinations::Queues),
+    /// List, show, create or delete topics.
+    Topics(destinations::Topics),
     /// List or delete durable subscriptions, or assign them to a user.
     Subscriptions(resources::Subscriptions),
     /// List or close client connections.
     Connections(resources::Manage<resources::ConnectionNumber>),
+    /// List the open consumers.
+    Consumers(status::Consumers),
     /// List or resolve in-doubt XA transactions.
     Transactions(transactions::Options),
     /// Delete messages from a queue.
     Purge(operations::Selection),
     /// Move or copy messages to another destination.
     Move(operations::Move),
-    /// Return dead letters to their original destinations.
-    Retry(operations::Selection),
+    /// Return dead letters to their original destinations, or edit one and return it.
+    Retry(operations::Retry),
     /// List or cancel scheduled messages.
     Scheduled(scheduled::Options),
     /// Write a consistent backup of a running broker or cluster to a file.
@@ -104,17 +108,19 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
         Command::Migrate(options) => options.run(terminal),
         #[cfg(feature = "replication")]
         Command::Cluster(options) => options.run(terminal),
+        Command::Status(command) => command.run(terminal),
         Command::Send(command) => command.run(terminal),
         Command::Receive(command) => command.run(terminal),
         Command::Browse(command) => command.run(terminal),
-        Command::Queues(command) => command.run("queue", terminal),
-        Command::Topics(command) => command.run("topic", terminal),
+        Command::Queues(command) => command.run(terminal),
+        Command::Topics(command) => command.run(terminal),
         Command::Subscriptions(command) => command.run(terminal),
         Command::Connections(command) => command.run("connection", terminal),
+        Command::Consumers(command) => command.run(terminal),
         Command::Transactions(options) => options.run(terminal),
         Command::Purge(selection) => selection.purge(terminal),
         Command::Move(command) => command.run(terminal),
-        Command::Retry(selection) => selection.retry(terminal),
+        Command::Retry(command) => command.run(terminal),
         Command::Scheduled(options) => options.run(terminal),
         Command::Backup(command) => command.run(terminal),
         Command::Restore(command) => command.run(terminal),

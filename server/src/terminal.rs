@@ -43,12 +43,7 @@ impl Terminal {
         header: &[&str],
         row: impl Fn(&T) -> Vec<String>,
     ) -> Result<()> {
-        let mut table = Table::new();
-        table.load_style(presets::NOTHING).set_header(header.to_vec()).add_rows(items.iter().map(row));
-        for column in table.column_iter_mut() {
-            column.set_padding((0, 2));
-        }
-        self.print(&items, table.trim_fmt())
+        self.print(&items, format_table(items, header, row))
     }
 
     /// Asks the user to confirm `action`, such as "delete queue orders". Fails if the user declines, or if
@@ -79,6 +74,15 @@ impl Terminal {
         let line = if self.json { json!({ "error": text }).to_string() } else { format!("error: {text}") };
         _ = writeln!(io::stderr(), "{line}");
     }
+}
+
+pub(crate) fn format_table<T>(items: &[T], header: &[&str], row: impl Fn(&T) -> Vec<String>) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(header.to_vec()).add_rows(items.iter().map(row));
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.trim_fmt()
 }
 
 /// Shows a progress bar on standard error until the returned value is dropped. Shows a spinner instead if

@@ -65,6 +65,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(operations::purge_subscription))
         .routes(routes!(operations::move_messages))
         .routes(routes!(operations::retry))
+        .routes(routes!(operations::retry_edited))
         .routes(routes!(dead_letters::causes))
         .routes(routes!(schedules::list_scheduled))
         .routes(routes!(schedules::browse_scheduled))

@@ -7,15 +7,15 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::{OperationCounts, QueueHandle};
-use corriere_core::{Destination, Headers, Message};
+use corriere_core::{Body, Destination, Headers, Message};
 use corriere_net::security::Permission;
 
 use super::dead_letters::cause_group;
 use crate::body::JsonBody;
 use crate::context::Caller;
-use crate::error::ApiResult;
+use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, parse_selector};
-use crate::model::{MessageFilter, MoveRequest, OperationResult};
+use crate::model::{EditRequest, MessageFilter, MoveRequest, OperationResult};
 
 /// Deletes messages from a queue. Messages that are in flight are skipped.
 #[utoipa::path(
@@ -110,6 +110,77 @@ pub(super) async fn retry(
     };
     let counts = queue.retry(|message| matches(message) && is_allowed(message)).await?;
     Ok(report(&caller, counts, denied.into_inner()))
+}
+
+/// Changes the body or the properties of one dead letter and retries it, in one atomic step.
+///
+/// The caller becomes the message's `JMSXUserID`. If the retry is not done, the dead letter is unchanged.
+#[utoipa::path(
+    post, path = "/queues/{name}/retry-edited", tag = "queues", request_body = EditRequest,
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn retry_edited(
+    caller: Caller,
+    Path(name): Path<String>,
+    body: JsonBody<EditRequest>,
+) -> ApiResult<Json<OperationResult>> {
+    let queue = caller.queue(&name, &[Permission::Admin, Permission::Read])?;
+    let (request, _turn) = body.read(&caller).await?;
+    // The audit log must not contain the content of messages.
+    caller.audit.add("id", &request.id);
+    caller.audit.add("body_replaced", request.body.is_some());
+    caller.audit.add("set_properties", Vec::from_iter(request.set_properties.keys()));
+    caller.audit.add("remove_properties", &request.remove_properties);
+
+    let has_id =
+        compile_filter(MessageFilter { ids: Some(vec![request.id.clone()]), ..MessageFilter::default() })?;
+    let mut cursor = queue.browse();
+    let pending = loop {
+        match cursor.next_with_state().await {
+            Some(Ok(pending)) if has_id(&pending.message) => break pending,
+            Some(_) => {}
+            None => {
+                return Err(ApiError::not_found(format!(
+                    "queue `{name}` has no readable message `{}`",
+                    request.id
+                )));
+            }
+        }
+    };
+    // A parked message without an original destination is retried in its own queue.
+    let target = pending.message.original_destination().unwrap_or_else(|| queue.destination().clone());
+    caller.require(Permission::Write, &target)?;
+    let mut edited = edit(&pending.message, request)?;
+    // Consumers trust this property to name the author of the content.
+    corriere_net::set_user_id(&mut edited, caller.principal.user());
+    caller.pay_for(&target).await?;
+    let counts = queue.retry_edited(pending, edited).await?;
+    Ok(report(&caller, counts, 0))
+}
+
+/// Returns `original` with the requested changes, and without the AMQP encoding that holds its old content.
+fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
+    let EditRequest { body, set_properties, remove_properties, .. } = request;
+    for name in set_properties.keys().chain(&remove_properties) {
+        if name.starts_with("dlq") || name.starts_with("AMQ_SCHEDULE") || name == "JMSXUserID" {
+            return Err(ApiError::bad_request(format!("property `{name}` cannot be edited")));
+        }
+    }
+    let mut edited = Message::new(match body {
+        Some(body) => Body::try_from(body)?,
+        None => original.body().clone(),
+    });
+    *edited.headers_mut() = original.headers().clone();
+    *edited.properties_mut_unchecked() = original.properties().clone();
+    for name in remove_properties {
+        if edited.properties_mut_unchecked().remove(&name).is_none() {
+            return Err(ApiError::bad_request(format!("the message has no property `{name}`")));
+        }
+    }
+    for (name, value) in set_properties {
+        edited.set_property(&name, value.0)?;
+    }
+    Ok(edited)
 }
 
 /// Checks that the caller has read permission on the queue if the filter has a selector or a failure cause.

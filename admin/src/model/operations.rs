@@ -1,9 +1,11 @@
 //! Request and response types for reading, sending and removing messages.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::MessageData;
+use super::{BodyData, MessageData, TypedValue};
 
 /// A request to send messages in one transaction.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -139,6 +141,22 @@ pub struct MoveRequest {
     /// The messages to move. Default: all messages.
     #[serde(default)]
     pub filter: MessageFilter,
+}
+
+/// A request to change one dead letter and retry it. The message keeps its id and its other headers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EditRequest {
+    /// The id of the dead letter, or its `send_id` if it has one.
+    pub id: String,
+    /// The new body. Default: the body is unchanged.
+    pub body: Option<BodyData>,
+    /// The properties to add or replace.
+    #[serde(default)]
+    pub set_properties: BTreeMap<String, TypedValue>,
+    /// The names of the properties to remove.
+    #[serde(default)]
+    pub remove_properties: Vec<String>,
 }
 
 /// The outcome of a purge, move or retry.

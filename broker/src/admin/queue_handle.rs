@@ -183,6 +183,26 @@ impl QueueHandle {
         self.apply(AdminAction::Retry, filter).await
     }
 
+    /// Like [`QueueHandle::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
+    /// `edited` must keep the headers and the dead-letter properties of the original.
+    ///
+    /// # Errors
+    /// Fails if the properties of `edited` are too large. See also [`QueueHandle::purge`].
+    #[doc(hidden)]
+    pub async fn retry_edited(
+        &self,
+        pending: PendingMessage,
+        edited: Message,
+    ) -> Result<OperationCounts, QueueError> {
+        let request = AdminRequest::RetryEdited {
+            source: self.source.clone(),
+            location: pending.location,
+            original: pending.message,
+            edited: Arc::new(edited),
+        };
+        Ok(self.runtime.run_admin_request(request).await?)
+    }
+
     /// Moves the messages that match `filter` to another queue or topic. A target queue is created if it does
     /// not exist.
     ///

@@ -260,6 +260,17 @@ pub struct QuarantinedMessage {
 pub enum AdminRequest {
     /// Purges, retries, moves or copies messages.
     Apply(MessageOperation),
+    /// Retries a dead letter with other content.
+    RetryEdited {
+        /// The queue that holds the dead letter.
+        source: Recipient,
+        /// The place of the dead letter in that queue.
+        location: Location,
+        /// The dead letter as it is stored.
+        original: Arc<Message>,
+        /// The message that replaces it.
+        edited: Arc<Message>,
+    },
     /// Loads the index page that follows the cursor, so that browsing can continue.
     LoadPage(Recipient, BrowseCursor),
     /// Reads one more index page of a queue of scheduled messages, unless all of their ids are indexed.

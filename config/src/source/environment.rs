@@ -275,16 +275,21 @@ fn key(
             let names = table_at(tree, &path).into_iter().flat_map(Map::keys).map(String::as_str);
             let names: Vec<_> = names.collect();
             let rest = parts.get(at + 1..).unwrap_or_default();
-            let Some((name, length)) = match_name(&names, rest) else {
-                return Err(if rest.len() < 2 {
-                    let reason = format!("`{}` must be followed by a name and a key", path.join("."));
-                    Mismatch { at, reason, nearest: None }
-                } else {
-                    mismatch(&format!("`{}`", path.join(".")), parts, at + 1, &names)
-                });
-            };
-            path.push(name.to_owned());
-            key(tree, path, keys, parts, at + 1 + length)
+            if let Some((name, length)) = match_name(&names, rest) {
+                path.push(name.to_owned());
+                return key(tree, path, keys, parts, at + 1 + length);
+            }
+            if rest.len() < 2 || rest[0].is_empty() {
+                let reason = format!("`{}` must be followed by a name and a key", path.join("."));
+                return Err(Mismatch { at, reason, nearest: None });
+            }
+            // The variable defines a new table, unless its name looks like a misspelling of an existing one.
+            let misspelling = mismatch(&format!("`{}`", path.join(".")), parts, at + 1, &names);
+            if misspelling.nearest.is_some() {
+                return Err(misspelling);
+            }
+            path.push(rest[0].to_lowercase());
+            key(tree, path, keys, parts, at + 2)
         }
         _ if parts.len() > at + 1 => Err(Mismatch {
             at: at + 1,

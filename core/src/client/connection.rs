@@ -207,6 +207,18 @@ impl Connection {
         }
         self.inner.close(sessions).await
     }
+
+    /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it does not cancel the
+    /// deletion.
+    ///
+    /// # Errors
+    /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
+    #[doc(hidden)]
+    pub async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), Error> {
+        self.inner.check_open("delete_destination")?;
+        self.inner.submit(Command::DeleteDestination { destination: destination.clone() }).await?;
+        Ok(())
+    }
 }
 
 impl ConnectionInner {

@@ -1,7 +1,7 @@
 //! `corriere export` and `corriere import`.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,12 +12,13 @@ use ureq::SendBody;
 use ureq::http::Method;
 
 use super::Incomplete;
+use super::messages::open_input;
 use crate::api::{Endpoint, parse, query};
 use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
-    /// The file to write the export to.
+    /// The file to write the export to, or `-` for standard output.
     file: PathBuf,
     /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
     #[arg(long)]
@@ -29,16 +30,28 @@ pub(crate) struct Export {
 impl Export {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let name = self.file.display();
-        if let Ok(existing) = self.file.symlink_metadata() {
+        let is_piped = self.file == Path::new("-");
+        if !is_piped && let Ok(existing) = self.file.symlink_metadata() {
             ensure!(existing.is_file(), "cannot export to {name}: it is not a regular file");
             terminal.confirm(&format!("overwrite {name}"))?;
         }
         let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
         let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
-        let Contents { messages, omitted_branches } =
-            save(body.into_reader(), &self.file).with_context(|| format!("cannot export to {name}"))?;
-        terminal
-            .print(&json!({ "messages": messages }), format!("Exported {messages} message(s) to {name}."))?;
+        let omitted_branches = if is_piped {
+            let mut out = io::stdout().lock();
+            let contents =
+                check_records(BufReader::new(body.into_reader()), &mut out).context("cannot export")?;
+            out.flush()?;
+            contents.omitted_branches
+        } else {
+            let Contents { messages, omitted_branches } =
+                save(body.into_reader(), &self.file).with_context(|| format!("cannot export to {name}"))?;
+            terminal.print(
+                &json!({ "messages": messages }),
+                format!("Exported {messages} message(s) to {name}."),
+            )?;
+            omitted_branches
+        };
         ensure!(
             omitted_branches == 0,
             Incomplete(format!(
@@ -70,7 +83,7 @@ fn save(export: impl Read, path: &Path) -> Result<Contents> {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Import {
-    /// A file written by `corriere export`.
+    /// A file written by `corriere export`, or `-` for standard input.
     file: PathBuf,
     #[command(flatten)]
     endpoint: Endpoint,
@@ -79,7 +92,7 @@ pub(crate) struct Import {
 impl Import {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let failure = || format!("cannot import {}", self.file.display());
-        let mut file = File::open(&self.file).with_context(failure)?;
+        let mut file = open_seekable(&self.file).with_context(failure)?;
         // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
         verify(&file).with_context(failure)?;
         file.rewind()?;
@@ -99,13 +112,30 @@ impl Import {
     }
 }
 
+/// Opens the file at `path`. The standard input or a pipe is first copied to a temporary file.
+fn open_seekable(path: &Path) -> Result<File> {
+    if path != Path::new("-") && path.metadata()?.is_file() {
+        return Ok(File::open(path)?);
+    }
+    let mut copy = tempfile::tempfile()?;
+    io::copy(&mut open_input(None, Some(path))?, &mut copy)?;
+    Ok(copy)
+}
+
 /// Checks that `file` contains a complete export.
 fn verify(mut file: &File) -> Result<Contents> {
     file.rewind()?;
     let reader = BufReader::new(progress("Verifying", Some(file.metadata()?.len())).wrap_read(file));
+    check_records(reader, &mut io::sink())
+}
+
+/// Copies an export from `reader` to `copy`, and checks that it is complete.
+fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents> {
     let (mut count, mut omitted_branches) = (0, 0);
     for (line, number) in reader.lines().zip(1_u64..) {
-        match serde_json::from_str(&line?)
+        let line = line?;
+        writeln!(copy, "{line}")?;
+        match serde_json::from_str(&line)
             .with_context(|| format!("line {number} is not a valid export record"))?
         {
             Record::Message(_) => count += 1,

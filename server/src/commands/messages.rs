@@ -1,7 +1,8 @@
 //! `corriere send`, `corriere receive` and `corriere browse`.
 
-use std::io::{self, BufRead, BufReader, Read};
-use std::path::PathBuf;
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -22,6 +23,8 @@ const BATCH_MESSAGES: u64 = 500;
 /// The size threshold for a batch, in bytes. A batch is sent as soon as its message bodies reach this total
 /// size.
 const BATCH_BYTES: usize = 256 * 1024;
+/// The longest time that one request to the admin API may wait for a message.
+const MAX_WAIT_MILLISECONDS: u64 = 60_000;
 const PREVIEW_CHARS: usize = 60;
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +33,7 @@ pub(crate) struct Send {
     destination: String,
     /// Message text. Default: the standard input.
     body: Option<String>,
-    /// Read the body from this file.
+    /// Read the body from this file, or from the standard input for `-`.
     #[arg(long, short, conflicts_with = "body")]
     file: Option<PathBuf>,
     /// Send each line of the input as a separate message.
@@ -48,12 +51,12 @@ pub(crate) struct Send {
     /// Priority from 0 to 9. Default: 4.
     #[arg(long)]
     priority: Option<u8>,
-    /// Lifetime of the message in seconds. Default: unlimited.
-    #[arg(long, value_name = "SECONDS")]
-    ttl: Option<u32>,
-    /// Deliver the message after this many seconds.
-    #[arg(long, value_name = "SECONDS")]
-    delay: Option<u32>,
+    /// Lifetime of the message, such as `90s` or `1h30m`. Default: unlimited.
+    #[arg(long, value_name = "DURATION", value_parser = parse_milliseconds)]
+    ttl: Option<u64>,
+    /// Deliver the message after this time, such as `10m` or `2d`.
+    #[arg(long, value_name = "DURATION", value_parser = parse_milliseconds)]
+    delay: Option<u64>,
     /// Deliver the message at each time that matches this five-field cron expression.
     #[arg(long, value_name = "EXPRESSION")]
     cron: Option<String>,
@@ -70,7 +73,43 @@ pub(crate) struct Send {
     endpoint: Endpoint,
 }
 
-fn parse_property(text: &str) -> Result<(String, TypedValue)> {
+/// Parses a duration as the configuration does. A number without a unit is a number of seconds.
+fn parse_milliseconds(text: &str) -> Result<u64> {
+    let duration = match text.parse::<u32>() {
+        Ok(seconds) => Duration::from_secs(seconds.into()),
+        Err(_) => corriere_container::config::parse_duration(text)
+            .context("expected a duration such as `500ms`, `30s`, `10m`, `1h30m` or `2d`")?,
+    };
+    Ok(i64::try_from(duration.as_millis()).context("the duration is too long")?.cast_unsigned())
+}
+
+/// Opens `text`, `file` or else the standard input.
+pub(super) fn open_input<'a>(text: Option<&'a str>, file: Option<&Path>) -> Result<Box<dyn Read + 'a>> {
+    let input: Box<dyn Read + 'a> = match (text, file) {
+        (Some(text), _) => Box::new(text.as_bytes()),
+        (None, Some(path)) if path != Path::new("-") => {
+            Box::new(std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?)
+        }
+        _ => Box::new(io::stdin()),
+    };
+    Ok(input)
+}
+
+/// Reads the content of a body, which is Base64-encoded if `is_binary` is set.
+pub(super) fn read_body(mut input: impl Read, is_binary: bool) -> Result<String> {
+    let mut content = Vec::new();
+    input.read_to_end(&mut content).context("cannot read the input")?;
+    if is_binary {
+        return Ok(BASE64_STANDARD.encode(content));
+    }
+    String::from_utf8(content).ok().context("the input is not UTF-8 text; pass --bytes to send binary data")
+}
+
+pub(super) fn body_data(content: String, is_binary: bool) -> BodyData {
+    if is_binary { BodyData::Bytes(content) } else { BodyData::Text(Some(content)) }
+}
+
+pub(super) fn parse_property(text: &str) -> Result<(String, TypedValue)> {
     let (name, value) = text.split_once('=').context("expected NAME=VALUE or NAME:=VALUE")?;
     Ok(match name.strip_suffix(':') {
         Some(name) => {
@@ -101,7 +140,7 @@ impl Send {
         };
         let mut bodies = self.bodies()?.peekable();
         let bar = progress("Sending", (!self.lines).then_some(self.count as u64));
-        let time_to_live_ms = self.ttl.map(|seconds| u64::from(seconds) * 1_000);
+        let time_to_live_ms = self.ttl;
         while bodies.peek().is_some() {
             let (mut messages, mut size) = (Vec::new(), 0);
             while (messages.len() as u64) < BATCH_MESSAGES
@@ -121,31 +160,16 @@ impl Send {
 
     /// Returns the bodies of the messages to send. The bodies are Base64-encoded if `--bytes` is set.
     fn bodies(&self) -> Result<Box<dyn Iterator<Item = io::Result<String>> + '_>> {
-        let mut input: Box<dyn Read> = match (&self.body, &self.file) {
-            (Some(body), _) => Box::new(body.as_bytes()),
-            (_, Some(path)) => Box::new(
-                std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
-            ),
-            _ => Box::new(io::stdin()),
-        };
+        let input = open_input(self.body.as_deref(), self.file.as_deref())?;
         if self.lines {
             return Ok(Box::new(BufReader::new(input).lines()));
         }
-        let mut content = Vec::new();
-        input.read_to_end(&mut content).context("cannot read the input")?;
-        let body = if self.bytes {
-            BASE64_STANDARD.encode(content)
-        } else {
-            String::from_utf8(content)
-                .ok()
-                .context("the input is not UTF-8 text; pass --bytes to send binary data")?
-        };
+        let body = read_body(input, self.bytes)?;
         Ok(Box::new(std::iter::repeat_n(body, self.count).map(Ok)))
     }
 
     fn message(&self, body: String) -> MessageData {
-        let delay =
-            self.delay.map(|seconds| (DELAY.to_owned(), TypedValue((i64::from(seconds) * 1_000).into())));
+        let delay = self.delay.map(|delay| (DELAY.to_owned(), TypedValue(delay.cast_signed().into())));
         let cron = self.cron.as_deref().map(|cron| (CRON.to_owned(), TypedValue(cron.into())));
         MessageData {
             persistent: Some(!self.non_persistent),
@@ -153,7 +177,7 @@ impl Send {
             correlation_id: self.correlation_id.clone(),
             reply_to: self.reply_to.clone(),
             properties: self.properties.iter().cloned().chain(delay).chain(cron).collect(),
-            body: if self.bytes { BodyData::Bytes(body) } else { BodyData::Text(Some(body)) },
+            body: body_data(body, self.bytes),
             ..MessageData::default()
         }
     }
@@ -169,8 +193,8 @@ pub(crate) struct Receive {
     /// Number of messages to receive.
     #[arg(long, short = 'n', default_value_t = 1)]
     count: u64,
-    /// Time to wait for each message, in seconds (at most 60).
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(..=60))]
+    /// Time to wait for each message, such as `30s` or `10m`.
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_milliseconds)]
     timeout: u64,
     #[command(flatten)]
     endpoint: Endpoint,
@@ -178,18 +202,18 @@ pub(crate) struct Receive {
 
 impl Receive {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)? + "/receive");
-        let timeout_ms = Some(self.timeout * 1_000);
-        let request = ReceiveRequest { selector: self.selector, timeout_ms, ..ReceiveRequest::default() };
+        let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)?);
+        // A consumer would create the queue. A wildcard or composite has no state to look up.
+        if !self.queue.contains(['*', '>', ',']) {
+            api.request(Method::GET, &path, ())?;
+        }
         for received in 0..self.count {
-            let ReceiveResponse { lease, messages } = api.post(&path, &request)?;
+            let ReceiveResponse { lease, messages } = self.next(&api, &path)?;
             let lease = lease.ok_or_else(|| {
                 Incomplete(format!("timed out after receiving {received} of {} message(s)", self.count))
             })?;
             // Acknowledge only after printing, so that a full disk or a closed pipe does not lose the message.
-            if let Err(error) =
-                messages.iter().try_for_each(|message| terminal.print(message, body_text(message)))
-            {
+            if let Err(error) = messages.iter().try_for_each(|message| print_received(message, terminal)) {
                 // If this request fails, the broker releases the message when the lease expires.
                 _ = api.request(Method::DELETE, &format!("leases/{lease}"), ());
                 return Err(error.context("cannot print the message, so it was not acknowledged"));
@@ -197,6 +221,37 @@ impl Receive {
             api.request(Method::POST, &format!("leases/{lease}/ack"), "")?;
         }
         Ok(())
+    }
+
+    /// Waits for one message, with as many requests as the timeout needs.
+    fn next(&self, api: &Api, queue: &str) -> Result<ReceiveResponse> {
+        let mut remaining = self.timeout;
+        loop {
+            let wait = remaining.min(MAX_WAIT_MILLISECONDS);
+            remaining -= wait;
+            let request = ReceiveRequest {
+                selector: self.selector.clone(),
+                timeout_ms: Some(wait),
+                ..ReceiveRequest::default()
+            };
+            let response: ReceiveResponse = api.post(&format!("{queue}/receive"), &request)?;
+            if response.lease.is_some() || remaining == 0 {
+                return Ok(response);
+            }
+        }
+    }
+}
+
+/// Prints a message so that redirecting the output reproduces the file that was sent.
+fn print_received(message: &MessageData, terminal: Terminal) -> Result<()> {
+    let mut out = io::stdout();
+    match &message.body {
+        BodyData::Bytes(encoded) if !terminal.json && !out.is_terminal() => {
+            out.write_all(&BASE64_STANDARD.decode(encoded)?)?;
+            Ok(out.flush()?)
+        }
+        BodyData::Text(Some(text)) => terminal.print(message, text.strip_suffix('\n').unwrap_or(text)),
+        _ => terminal.print(message, body_text(message)),
     }
 }
 
@@ -251,11 +306,19 @@ pub(super) fn browse(
         let page: BrowsePage = api.get(&format!("{path}/messages?{query}"))?;
         messages.extend(page.messages);
         unreadable += page.unreadable;
-        let Some(next) = page.next else { break };
-        cursor = Some(next);
+        cursor = page.next;
+        if cursor.is_none() {
+            break;
+        }
     }
     drop(spinner);
     print(&messages)?;
+    if cursor.is_some() {
+        _ = writeln!(
+            io::stderr(),
+            "Stopped after {limit} message(s), before the end. Raise --limit to see more."
+        );
+    }
     ensure!(unreadable == 0, Incomplete(format!("the store could not read {unreadable} message(s)")));
     Ok(())
 }

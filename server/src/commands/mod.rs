@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod broker;
 #[cfg(feature = "replication")]
 pub(crate) mod cluster;
+pub(crate) mod destinations;
 pub(crate) mod export;
 pub(crate) mod messages;
 pub(crate) mod migrate;
@@ -11,6 +12,7 @@ pub(crate) mod operations;
 pub(crate) mod perf;
 pub(crate) mod resources;
 pub(crate) mod scheduled;
+pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod transactions;
 pub(crate) mod user;

@@ -1,10 +1,13 @@
 //! `corriere purge`, `corriere move` and `corriere retry`.
 
-use anyhow::{Result, ensure};
-use corriere_admin::model::{MessageFilter, MoveRequest, OperationResult};
+use std::path::PathBuf;
+
+use anyhow::{Result, bail, ensure};
+use corriere_admin::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, TypedValue};
 use serde::Serialize;
 
 use super::Incomplete;
+use super::messages::{body_data, open_input, parse_property, read_body};
 use crate::api::{Api, Endpoint, queue_path};
 use crate::terminal::{Terminal, progress};
 
@@ -53,10 +56,6 @@ impl Selection {
         self.execute("purge", &self.filter.to_request(), "Deleted", terminal)
     }
 
-    pub(crate) fn retry(self, terminal: Terminal) -> Result<()> {
-        self.execute("retry", &self.filter.to_request(), "Retried", terminal)
-    }
-
     fn describe(&self) -> String {
         format!("{} messages in queue {}", self.filter.scope(), self.queue)
     }
@@ -70,6 +69,53 @@ impl Selection {
     ) -> Result<()> {
         let api = self.endpoint.client()?;
         execute(&api, &format!("{}/{operation}", queue_path(&self.queue)?), request, verb, terminal)
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Retry {
+    #[command(flatten)]
+    selection: Selection,
+    /// Replace the body with this text.
+    #[arg(long, value_name = "TEXT", group = "new_body", help_heading = "Editing one message")]
+    body: Option<String>,
+    /// Replace the body with the content of this file, or of the standard input for `-`.
+    #[arg(long, short, group = "new_body", help_heading = "Editing one message")]
+    file: Option<PathBuf>,
+    /// Make the message a bytes message instead of a text message.
+    #[arg(long, requires = "new_body", help_heading = "Editing one message")]
+    bytes: bool,
+    /// Set a property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a number or boolean.
+    #[arg(long = "property", short, value_name = "NAME=VALUE", value_parser = parse_property)]
+    #[arg(help_heading = "Editing one message")]
+    properties: Vec<(String, TypedValue)>,
+    /// Remove a property; may be repeated.
+    #[arg(long = "remove-property", value_name = "NAME", help_heading = "Editing one message")]
+    removed: Vec<String>,
+}
+
+impl Retry {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let Self { selection, body, file, bytes, properties, removed } = self;
+        let has_body = body.is_some() || file.is_some();
+        if !has_body && properties.is_empty() && removed.is_empty() {
+            return selection.execute("retry", &selection.filter.to_request(), "Retried", terminal);
+        }
+        let Filter { selector, ids, limit } = &selection.filter;
+        let (None, Some([id]), None) = (selector, ids.as_deref(), limit) else {
+            bail!("an edit applies to one message; select it with a single --id");
+        };
+        let mut request = EditRequest {
+            id: id.clone(),
+            body: None,
+            set_properties: properties.into_iter().collect(),
+            remove_properties: removed,
+        };
+        if has_body {
+            let content = read_body(open_input(body.as_deref(), file.as_deref())?, bytes)?;
+            request.body = Some(body_data(content, bytes));
+        }
+        selection.execute("retry-edited", &request, "Edited and retried", terminal)
     }
 }
 

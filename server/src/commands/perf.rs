@@ -1,10 +1,11 @@
 //! `corriere perf`: a load generator for Corriere and ActiveMQ brokers.
 
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result};
-use corriere::core::DeliveryMode;
+use anyhow::{Context, Result, anyhow};
+use corriere::core::{ConnectionFactory, DeliveryMode, Destination};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use serde_json::json;
@@ -17,13 +18,14 @@ use crate::terminal::{Terminal, progress};
 /// The maximum number of messages that have been sent but not yet received.
 const WINDOW: usize = 1_000;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// URL of the broker's OpenWire port.
     #[arg(long, default_value = "tcp://127.0.0.1:61616")]
     url: String,
-    /// Prefix of the queue name. Each run uses a new queue, so it never consumes existing messages.
+    /// Prefix of the queue name. Each run uses a new queue and deletes it afterwards.
     #[arg(long, default_value = "perf")]
     queue_prefix: String,
     /// Number of messages to send.
@@ -60,8 +62,15 @@ impl Options {
             builder = builder.set("connection_factories.default.password", token);
         }
         let app = builder.start().await?;
-        let measured = self.measure(&app.template()?, &queue, received).await;
+        let template = app.template()?;
+        let measured = tokio::select! {
+            measured = self.measure(&template, &queue, received) => measured,
+            Ok(()) = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+        };
         app.stop().await;
+        if let Err(error) = delete_queue(template.connection_factory(), &queue).await {
+            _ = writeln!(io::stderr(), "warning: cannot delete queue {queue}: {error}");
+        }
 
         let (mut latencies, elapsed) = measured?;
         latencies.sort_unstable();
@@ -118,4 +127,15 @@ impl Options {
         }
         Ok((latencies, start.elapsed()))
     }
+}
+
+async fn delete_queue(factory: &ConnectionFactory, name: &str) -> Result<()> {
+    let queue = Destination::queue(name)?;
+    let deletion = async {
+        let connection = factory.create_connection().await?;
+        let deleted = connection.delete_destination(&queue).await;
+        connection.close().await?;
+        deleted
+    };
+    Ok(tokio::time::timeout(DELETE_TIMEOUT, deletion).await??)
 }

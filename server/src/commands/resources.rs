@@ -30,13 +30,13 @@ pub(crate) trait Resource: Args {
 #[derive(Debug, Args)]
 pub(crate) struct Manage<R: Resource> {
     #[command(subcommand)]
-    action: Option<Action<R>>,
+    pub(super) action: Option<Action<R>>,
     #[command(flatten)]
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action<R: Resource> {
+pub(super) enum Action<R: Resource> {
     /// List all entries. This is the default command.
     List,
     /// Delete one entry.
@@ -62,7 +62,7 @@ impl<R: Resource> Manage<R> {
 #[derive(Debug, Args)]
 pub(crate) struct DestinationName {
     /// Name of the queue or topic, without a prefix.
-    name: String,
+    pub(super) name: String,
 }
 
 impl Resource for DestinationName {

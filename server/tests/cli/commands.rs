@@ -15,6 +15,8 @@ fn messages_can_be_sent_browsed_moved_and_received() {
     server.run("send orders bulk -n 600 -p total:=50", 0);
     assert_eq!(server.json("browse orders -n 1000 -s total>10").as_array().unwrap().len(), 600);
     assert_eq!(server.json("move orders small/eu -s total<10 --yes")["done"], 2);
+    assert!(server.run("browse orders", 0).contains("Raise --limit"));
+    assert!(server.run("receive ordres", 2).contains("does not exist"));
     assert!(server.run("browse small/eu", 0).contains("second"));
     assert_eq!(server.run("receive small/eu -n 2", 0), "first\nsecond\n");
     assert!(server.run("receive small/eu --timeout 0", 1).contains("0 of 1"));
@@ -24,7 +26,7 @@ fn messages_can_be_sent_browsed_moved_and_received() {
 fn scheduled_messages_can_be_listed_and_cancelled() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
-    server.run("send topic://news later --delay 3600 -p region=eu", 0);
+    server.run("send topic://news later --delay 1h30m -p region=eu", 0);
     server.run("send topic://news greetings --cron @yearly", 0);
     assert_eq!(server.json("scheduled"), json!([{ "destination": "topic://news", "messages": 2 }]));
     assert_eq!(server.json("scheduled cancel topic://news -s region='eu' --yes")["done"], 1);
@@ -84,7 +86,7 @@ async fn exported_queues_and_subscriptions_can_be_imported_into_another_broker()
     std::fs::write(directory.path().join("cut.jsonl"), export.trim_end().rsplit_once('\n').unwrap().0)
         .unwrap();
     assert!(target.run("import cut.jsonl", 2).contains("truncated"));
-    target.run("import backup.jsonl", 0);
+    finish(&mut target.command("import -"), &source.run("export -", 0), 0);
     assert_eq!(target.json("browse orders"), source.json("browse orders"));
     assert_eq!(target.json("subscriptions")[0]["counts"]["pending"], 1);
     target.run("subscriptions delete shop audit --yes", 0);
@@ -134,4 +136,63 @@ fn subscription_can_be_assigned_and_the_assignment_survives_a_kill() {
     assert!(exported.contains("ada/shop") && exported.contains("hello"), "{exported}");
     #[cfg(unix)]
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+}
+
+#[test]
+fn binary_file_is_received_as_it_was_sent() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    let content: Vec<u8> = (0..=255).collect();
+    std::fs::write(directory.path().join("blob"), &content).unwrap();
+    server.run("send files --bytes --file blob", 0);
+    assert_eq!(server.command("receive files").output().unwrap().stdout, content);
+}
+
+#[test]
+fn paused_queue_and_disk_use_are_shown_after_a_kill() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "");
+    server.run("queues create orders", 0);
+    server.run("queues pause orders", 0);
+    server.run("send orders hello", 0);
+    drop(server);
+
+    let server = Server::start(directory.path(), "");
+    assert!(server.run("queues show orders", 0).contains("paused: An operator"));
+    assert_eq!(server.json("consumers orders"), json!([]));
+    let status = server.json("status");
+    assert_eq!(status["stalled"], json!([{ "destination": "queue://orders", "reasons": ["paused"] }]));
+    for key in ["store_used", "temp_limit", "disk_size"] {
+        assert!(status["storage"][key].as_u64() > Some(0), "{key}: {status}");
+    }
+    server.run("receive orders --timeout 0", 1);
+    server.run("queues resume orders", 0);
+    assert_eq!(server.run("receive orders --timeout 1m", 0), "hello\n");
+}
+
+#[test]
+fn dead_letter_can_be_edited_and_the_audit_log_omits_the_content() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send orders broken --ttl 1s -p kept=1 -p stale=1", 0);
+    wait_until(|| server.json("status")["dead_letters"] == 1);
+    let id = server.json("browse DLQ.orders")[0]["message"]["id"].as_str().unwrap().to_owned();
+    assert!(server.run("retry DLQ.orders --body repaired", 2).contains("--id"));
+    let edit = format!("retry DLQ.orders --id {id} --body repaired");
+    assert!(server.run(&format!("{edit} -p dlqOriginalDestination=other"), 2).contains("cannot be edited"));
+    server.run(&format!("{edit} -p total:=5 --remove-property stale"), 0);
+
+    assert_eq!(server.json("browse DLQ.orders"), json!([]));
+    let message = server.json("receive orders --timeout 1m");
+    assert_eq!((&message["id"], &message["body"]), (&json!(id), &json!({ "text": "repaired" })));
+    let properties = &message["properties"];
+    assert!(
+        properties["kept"] == "1" && properties["total"] == 5 && properties["stale"].is_null(),
+        "{message}"
+    );
+    let log = server.terminate();
+    assert!(
+        log.contains("retry-edited") && log.contains("body_replaced") && !log.contains("repaired"),
+        "{log}"
+    );
 }

@@ -14,7 +14,11 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
     assert_eq!(server.run("receive orders", 0), "before-kill\n");
     let log: Vec<Value> =
         server.terminate().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(log.last().unwrap()["message"], "application stopped");
+    assert_eq!(log.last().unwrap()["message"], "broker `local` stopped");
+    for line in &log {
+        let message = line["message"].as_str().unwrap();
+        assert!(!message.contains("application") && !message.contains("listener"), "{message}");
+    }
     let report = finish(&mut corriere(directory.path(), "store verify data/local"), "", 0);
     assert!(report.contains(" 0 live messages"), "{report}");
 }
@@ -83,6 +87,8 @@ fn user_added_with_the_user_command_can_log_in() {
             );
         }
     }
+    let queues = finish(server.command("queues --user ada").env("CORRIERE_PASSWORD", "new secret"), "", 0);
+    assert!(queues.contains("orders") && !queues.contains("perf"), "{queues}");
 }
 
 #[test]

@@ -69,6 +69,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("POST queues/GUEST.A/purge", "{}", ""),
         ("GET scheduled/GUEST.A/messages", "", "guest"),
         ("POST scheduled/GUEST.A/purge", "{}", ""),
+        ("POST queues/USERS.SEALED/retry-edited", r#"{"id": "none"}"#, ""),
         ("POST queues/GUEST.A/pause", "", ""),
         ("POST queues/GUEST.A/resume", "", ""),
         ("POST queues/GUEST.A/retry", "{}", ""),

@@ -293,3 +293,13 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn environment_variables_can_define_a_destination_policy() {
+    let variables = [
+        ("CORRIERE__BROKER__POLICIES__FAST_ORDERS__QUEUE", "orders.>"),
+        ("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH", "7"),
+    ];
+    let read = Document::new().with_environment(variables).read(&[]).unwrap();
+    assert_eq!(read.broker.unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
+}

@@ -34,6 +34,10 @@ impl Machine {
         self.transfers.begin_request(id);
         let result = match request {
             AdminRequest::Apply(operation) => self.apply_operation(id, operation),
+            AdminRequest::RetryEdited { source, location, original, edited } => {
+                self.restore_browsed(location, &original);
+                self.retry_edited(id, source, location, edited)
+            }
             AdminRequest::LoadPage(source, mut cursor) => {
                 if let Some(queue) = self.queue_of(&source)
                     && let Some((position, None)) = queue.backlog().advance(&mut cursor)
@@ -175,6 +179,23 @@ impl Machine {
             }
         }
         Ok(())
+    }
+
+    /// An edit can enlarge a message, so it must pass the checks that a plain retry skips.
+    fn retry_edited(
+        &mut self,
+        request: RequestId,
+        source: Recipient,
+        location: Location,
+        edited: Arc<Message>,
+    ) -> Result<(), ProviderError> {
+        self.check_send_cost(&edited)?;
+        if !self.has_space_for_copy(&edited) {
+            self.transfers.count(request, |counts| (counts.matched, counts.rejected_full) = (1, 1));
+            return Ok(());
+        }
+        let messages = vec![(location, edited)];
+        self.apply_operation(request, MessageOperation { source, action: AdminAction::Retry, messages })
     }
 
     /// Restores a message's queue entry if the entry has been evicted from memory. An admin request selects

@@ -417,6 +417,9 @@ impl ApplicationBuilder {
             monitor,
             signals: None,
         };
+        if app.listeners.is_empty() && !app.is_standalone_broker() {
+            tracing::info!("no message listeners are registered");
+        }
         app.monitor.set_running(Components {
             listeners: app.listener_registry(),
             factories: connection_factories,

@@ -288,7 +288,13 @@ impl Application {
             .for_each(ListenerContainer::close);
     }
 
+    /// Returns whether the process only serves remote clients, in which case its log mentions no application.
+    fn is_standalone_broker(&self) -> bool {
+        self.listeners.is_empty() && !self.listen_urls().is_empty()
+    }
+
     async fn finish_stop(self) -> StopReport {
+        let is_standalone_broker = self.is_standalone_broker();
         let mut report = StopReport::default();
         let mut containers = self.containers();
         containers.sort_by_key(|container| Reverse(container.phase()));
@@ -318,7 +324,9 @@ impl Application {
             broker.stop().await;
         }
         monitor.stop().await;
-        tracing::info!("application stopped");
+        if !is_standalone_broker {
+            tracing::info!("application stopped");
+        }
         report
     }
 }

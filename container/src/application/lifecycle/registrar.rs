@@ -88,9 +88,6 @@ impl Launcher {
     /// Starts the given listeners, and waits until every listener that uses the embedded broker has
     /// subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
-        if listeners.is_empty() {
-            tracing::info!("no message listeners are registered");
-        }
         for planned in listeners {
             self.start(planned)?;
         }

@@ -70,15 +70,16 @@ impl Application {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
+        let subject = if self.is_standalone_broker() { "broker" } else { "application" };
         // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
-        tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
+        tracing::info!("{subject} is running until it receives Ctrl-C or SIGTERM");
         let mut failure = FailureWatch::new(self.broker.as_ref());
         let (running, shutdown) = oneshot::channel();
         let mut service = Box::pin(service(ShutdownSignal(shutdown)).into_future());
         let mut result = None;
         tokio::select! {
-            signal = signals.next() => tracing::info!("received {}; stopping the application", signal?),
-            () = failure.wait() => tracing::error!("the embedded broker failed; stopping the application"),
+            signal = signals.next() => tracing::info!("received {}; stopping the {subject}", signal?),
+            () = failure.wait() => tracing::error!("the broker failed; shutting down"),
             returned = &mut service => result = Some(returned),
         }
         self.monitor.set_stopping();

@@ -82,7 +82,9 @@ impl State {
             Command::CreateTemporary { destination } => {
                 Ok(self.change_temporary(&destination, DestinationOperation::Add))
             }
-            Command::DeleteTemporary { destination } => self.delete_temporary(&destination),
+            Command::DeleteTemporary { destination } | Command::DeleteDestination { destination } => {
+                self.delete_destination(&destination)
+            }
             Command::WatchEvents => Ok(self.watch_events()),
             Command::Close => Ok(self.close()),
             Command::Unsubscribe { name, is_shared } => {

@@ -19,7 +19,7 @@ const ADVISORY_PREFETCH: i32 = 1_000;
 const ADVISORY_TOPICS: &str = "ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic";
 
 impl State {
-    pub(super) fn delete_temporary(&mut self, destination: &Destination) -> Result<Receipt, ProviderError> {
+    pub(super) fn delete_destination(&mut self, destination: &Destination) -> Result<Receipt, ProviderError> {
         // ActiveMQ relies on clients not to delete a temporary destination that still has a consumer.
         let wire_destination = WireDestination::from(destination);
         if self
