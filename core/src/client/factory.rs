@@ -198,6 +198,16 @@ impl ConnectionFactory {
         Self { url: Arc::new(url), ..self.clone() }
     }
 
+    /// Returns a factory that never moves to a listed broker, unless its URL has `updateURIsSupported=true`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignoring_broker_lists(self) -> Self {
+        let Some(failover) = &self.url.failover else { return self };
+        let failover = Some(failover.ignoring_lists_by_default());
+        let url = Arc::new(FactoryUrl { failover, ..FactoryUrl::clone(&self.url) });
+        Self { url, ..self }
+    }
+
     /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
     /// [`ConnectionFactory::durable_prefetch`].
     #[must_use]

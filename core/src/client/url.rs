@@ -313,8 +313,10 @@ impl FactoryUrl {
             return Err(UrlError::TwoPasswords { url: address.to_owned() });
         }
         let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
-        let has_login =
-            options.user.is_some() || options.password.is_some() || options.password_source.is_some();
+        let has_login = options.user.is_some()
+            || options.password.is_some()
+            || options.password_source.is_some()
+            || options.tls.certificate.is_some();
         if is_discovery(address) && has_login && options.tls.ca.is_none() {
             return Err(tls_error("credentials require `tls.ca`, because any machine can announce a broker"));
         }

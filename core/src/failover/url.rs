@@ -209,6 +209,12 @@ impl FailoverUrl {
         }
     }
 
+    /// Returns a copy that uses only the configured brokers, unless `updateURIsSupported` is `true`.
+    pub(crate) fn ignoring_lists_by_default(&self) -> Self {
+        let accepts_updates = Some(self.accepts_updates.unwrap_or(false));
+        Self { accepts_updates, learned: Arc::default(), ..self.clone() }
+    }
+
     fn trusts(&self, learned: &str, options: &ConnectOptions) -> bool {
         self.accepts_updates == Some(true) || options.trusts_unlisted(learned)
     }

@@ -34,7 +34,9 @@ impl Peer {
         {
             return Err(InvalidName(name.to_owned()));
         }
-        Ok(Self { name: name.to_owned(), factory })
+        // A broker lists the others of its network. The bridge would take one of them, or even its own source, for
+        // the broker `name`, and give it the messages that were collected for that broker.
+        Ok(Self { name: name.to_owned(), factory: factory.ignoring_broker_lists() })
     }
 }
 
