@@ -64,10 +64,8 @@ pub(crate) struct Components {
     /// The bridges of the embedded broker, with their component names.
     #[cfg(feature = "bridge")]
     pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
-    /// The bridges to discovered brokers. The `metrics` recorder does not get them, because it never forgets a
-    /// label, and any machine can announce new names.
     #[cfg(feature = "discovery")]
-    pub(crate) discovered_bridges: Arc<Mutex<Vec<(String, corriere_bridge::BridgeStatus)>>>,
+    pub(crate) discovered_bridges: Arc<Mutex<super::bridges::DiscoveredBridges>>,
 }
 
 #[cfg(feature = "bridge")]
@@ -75,7 +73,7 @@ impl Components {
     fn all_bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
         let bridges = self.bridges.iter().cloned();
         #[cfg(feature = "discovery")]
-        let bridges = bridges.chain(self.discovered_bridges.lock().clone());
+        let bridges = bridges.chain(self.discovered_bridges.lock().statuses.clone());
         bridges.collect()
     }
 }

@@ -4,6 +4,8 @@
 //! metrics, the management endpoint and distributed tracing. The "Observability" chapter of the user guide
 //! lists the metrics and spans.
 
+#[cfg(any(feature = "discovery", all(feature = "metrics", feature = "bridge")))]
+pub(crate) mod bridges;
 #[cfg(all(feature = "metrics", feature = "embedded"))]
 mod broker_metrics;
 #[cfg(feature = "prometheus")]

@@ -74,23 +74,13 @@ impl Sampler {
         }
         #[cfg(feature = "bridge")]
         for (component, bridge) in &components.bridges {
-            let name = component.strip_prefix("bridges.").unwrap_or(component).to_owned();
-            describe_gauge!(
-                "corriere_bridge_up",
-                "Whether the bridge is connected and all of its routes work."
-            );
-            gauge!("corriere_bridge_up", "bridge" => name.clone()).set(f64::from(bridge.problem().is_none()));
-            describe_counter!("corriere_bridge_forwarded_total", "Messages that the bridge forwarded.");
-            counter!("corriere_bridge_forwarded_total", "bridge" => name.clone())
-                .absolute(bridge.forwarded());
-            metrics::describe_counter!(
-                "corriere_bridge_not_forwarded_total",
-                "Messages that the bridge skipped, dead-lettered or had to send again."
-            );
-            for (reason, count) in bridge.not_forwarded() {
-                metrics::counter!("corriere_bridge_not_forwarded_total", "bridge" => name.clone(), "reason" => reason)
-                    .absolute(count);
-            }
+            let mut totals = super::bridges::BridgeTotals::default();
+            totals.add(bridge);
+            totals.record(component.strip_prefix("bridges.").unwrap_or(component));
+        }
+        #[cfg(feature = "discovery")]
+        for (name, totals) in &components.discovered_bridges.lock().totals {
+            totals.record(name);
         }
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {

@@ -21,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::acceptors::Acceptors;
 use super::bridges::{Bridges, start_directions};
 use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig, Location};
+use crate::observability::bridges::{BridgeTotals, DiscoveredBridges};
 
 /// How often the bridges and the list for failover clients are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,8 +30,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(in crate::application) struct Discovery {
     announcer: Option<Announcer>,
-    /// The bridges to discovered brokers, with their component names in health reports.
-    pub(in crate::application) statuses: Arc<Mutex<Vec<(String, BridgeStatus)>>>,
+    pub(in crate::application) bridges: Arc<Mutex<DiscoveredBridges>>,
     stop: CancellationToken,
     task: Option<AbortOnDropHandle<()>>,
 }
@@ -72,6 +72,12 @@ impl Discovery {
                 return Err(invalid(&setting.location, "`broker.listen` has no address to announce"));
             };
             tracing::info!("announcing broker `{}` as {url}", table.name);
+            if ["://127.", "://localhost:", "://[::1]:"].iter().any(|host| url.contains(host)) {
+                tracing::warn!(
+                    url,
+                    "other machines cannot reach the announced address; change `broker.listen`"
+                );
+            }
             let broker = Broker { name: table.name.clone(), url };
             discovery.announcer = Some(Announcer::start(group, broker).map_err(failed)?);
         } else if table.update_cluster_clients {
@@ -88,7 +94,14 @@ impl Discovery {
             if is_discovery(&config.url.value) {
                 let (group, factory) = parse_bridge(config).map_err(|reason| invalid(location, reason))?;
                 let watcher = Watcher::join(&group).map_err(|error| multicast_error(location, &error))?;
-                meshes.push(Mesh { config: config.clone(), factory, watcher, members: BTreeMap::new() });
+                meshes.push(Mesh {
+                    config: config.clone(),
+                    factory,
+                    watcher,
+                    members: BTreeMap::new(),
+                    removed: BridgeTotals::default(),
+                    has_warned_of_tls: false,
+                });
             } else if let Ok(factory) = ConnectionFactory::from_url(&config.url.value) {
                 configured.push(Configured {
                     name: config.name.clone(),
@@ -110,7 +123,7 @@ impl Discovery {
             own_urls,
             configured,
             meshes,
-            statuses: Arc::clone(&discovery.statuses),
+            published: Arc::clone(&discovery.bridges),
             network: table.update_cluster_clients.then(|| acceptors.network().clone()),
             has_warned_of_name: false,
         };
@@ -159,7 +172,7 @@ fn check_bridge(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(
     if !is_open && factory.connect_options().tls.ca.is_none() {
         return Err(
             "any machine could announce itself and take this broker's messages; add the option `tls.ca`, \
-                    or set `broker.allow_anonymous` on a broker without users"
+             or set `broker.allow_anonymous` on a broker without users"
                 .to_owned(),
         );
     }
@@ -202,6 +215,9 @@ struct Mesh {
     watcher: Watcher,
     /// The bridged brokers by name.
     members: BTreeMap<String, Member>,
+    /// The message counts of the former members.
+    removed: BridgeTotals,
+    has_warned_of_tls: bool,
 }
 
 struct Member {
@@ -221,7 +237,7 @@ struct Task {
     own_urls: Vec<String>,
     configured: Vec<Configured>,
     meshes: Vec<Mesh>,
-    statuses: Arc<Mutex<Vec<(String, BridgeStatus)>>>,
+    published: Arc<Mutex<DiscoveredBridges>>,
     /// The acceptors' network, if failover clients are updated.
     network: Option<Network>,
     has_warned_of_name: bool,
@@ -248,13 +264,17 @@ impl Task {
     }
 
     fn update_mesh(&mut self, index: usize, announced: &[Broker]) {
+        let Mesh { members, removed, .. } = &mut self.meshes[index];
         // A working bridge stays, so that lost or forged datagrams cannot end it.
-        self.meshes[index].members.retain(|name, member| {
+        members.retain(|name, member| {
             let is_announced =
                 announced.iter().any(|broker| broker.name == *name && broker.url == member.url);
             let stays = is_announced || member.is_connected();
             if !stays {
                 tracing::info!(url = member.url, "broker `{name}` has left; removing its bridge");
+                for (_, bridge) in &member.bridges {
+                    removed.add_counts(&bridge.status());
+                }
             }
             stays
         });
@@ -269,9 +289,18 @@ impl Task {
                 continue;
             }
             let mesh = &mut self.meshes[index];
-            if mesh.members.len() >= MAX_BROKERS
-                || !mesh.factory.connect_options().trusts_unlisted(&broker.url)
-            {
+            if !mesh.factory.connect_options().trusts_unlisted(&broker.url) {
+                if !std::mem::replace(&mut mesh.has_warned_of_tls, true) {
+                    tracing::warn!(
+                        url = broker.url,
+                        "ignoring broker `{}`, because `tls.ca` requires TLS; put its `ssl://` address first in \
+                         its `broker.listen`",
+                        broker.name
+                    );
+                }
+                continue;
+            }
+            if mesh.members.len() >= MAX_BROKERS {
                 continue;
             }
             let Ok(remote) = Peer::new(&broker.name, mesh.factory.for_broker(&broker.url)) else { continue };
@@ -291,20 +320,27 @@ impl Task {
 
     /// Updates the health components, and the brokers that failover clients are told about.
     fn publish(&self) {
-        let (mut statuses, mut urls) = (Vec::new(), self.own_urls.clone());
+        let (mut discovered, mut urls) = (DiscoveredBridges::default(), self.own_urls.clone());
         for bridge in &self.configured {
             if bridge.statuses.iter().all(|status| status.problem().is_none()) {
                 urls.extend_from_slice(&bridge.urls);
             }
         }
-        for member in self.meshes.iter().flat_map(|mesh| mesh.members.values()) {
-            statuses.extend(member.bridges.iter().map(|(name, bridge)| (name.clone(), bridge.status())));
-            // Clients take their credentials to these addresses, so an announcement alone is not enough.
-            if member.is_connected() {
-                urls.push(member.url.clone());
+        for mesh in &self.meshes {
+            let mut totals = mesh.removed.clone();
+            for member in mesh.members.values() {
+                for (name, bridge) in &member.bridges {
+                    totals.add(&bridge.status());
+                    discovered.statuses.push((name.clone(), bridge.status()));
+                }
+                // Clients take their credentials to these addresses, so an announcement alone is not enough.
+                if member.is_connected() {
+                    urls.push(member.url.clone());
+                }
             }
+            discovered.totals.push((mesh.config.name.clone(), totals));
         }
-        *self.statuses.lock() = statuses;
+        *self.published.lock() = discovered;
         if let Some(network) = &self.network {
             network.set_cluster_urls(urls);
         }

@@ -439,7 +439,7 @@ impl ApplicationBuilder {
             discovered_bridges: app
                 .broker
                 .as_ref()
-                .map(|broker| Arc::clone(&broker.discovery.statuses))
+                .map(|broker| Arc::clone(&broker.discovery.bridges))
                 .unwrap_or_default(),
         });
         #[cfg(feature = "admin")]
