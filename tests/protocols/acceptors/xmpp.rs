@@ -1,5 +1,7 @@
 //! XMPP on the wire: STARTTLS, logins, and rooms as topics.
 
+use std::time::Duration;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere::Application;
 use corriere_core::provider::{AcknowledgeMode, TlsFiles};
@@ -20,8 +22,12 @@ const PONG: &str = "<iq type='result' id='p'></iq>";
 const END: &str = "</stream:stream>";
 
 async fn start(name: &str, keys: &str) -> Application {
+    Box::pin(start_with_scheme("xmpp", name, keys)).await
+}
+
+async fn start_with_scheme(scheme: &str, name: &str, keys: &str) -> Application {
     let config = format!(
-        "[broker]\nname = '{name}'\nlisten = ['xmpp://127.0.0.1:0']\n\
+        "[broker]\nname = '{name}'\nlisten = ['{scheme}://127.0.0.1:0']\n\
          users.ann.password = 'secret'\nusers.bob.password = 'secret'\n\
          permissions.lobby = {{ topic = 'lobby', read = ['*'], write = ['*'] }}\n\
          permissions.bob = {{ topic = 'bob', read = ['*'], write = ['*'] }}\n{keys}"
@@ -51,7 +57,7 @@ struct Peer<S>(S);
 
 impl Peer<TcpStream> {
     async fn open(app: &Application) -> Self {
-        Self(TcpStream::connect(app.listen_urls()[0].trim_start_matches("xmpp://")).await.unwrap())
+        Self(TcpStream::connect(app.listen_urls()[0].split_once("://").unwrap().1).await.unwrap())
     }
 
     async fn start_tls(mut self, files: TlsFiles) -> Peer<Stream> {
@@ -197,4 +203,57 @@ async fn starttls_is_required_and_accepts_no_unencrypted_input() {
     let certified = TlsFiles { certificate: Some(certificate.into()), ..trusting };
     let mut ann = Peer::open(&app).await.start_tls(certified).await.log_in("ann").await;
     assert_eq!(ann.exchange(PING, PONG).await, PONG);
+}
+
+#[tokio::test]
+async fn direct_tls_needs_no_starttls_and_offers_no_login_without_tls() {
+    let files = Certificates::generate();
+    let keys = format!("tls.certificate = '{}'", files.path("valid"));
+    let app = Box::pin(start_with_scheme("xmpp+ssl", "xmpp-direct-tls", &keys)).await;
+    let mut plain = Peer::open(&app).await;
+    plain.exchange(HEADER, "").await;
+    let mut response = Vec::new();
+    // The broker may reset the connection.
+    _ = or_timeout(plain.0.read_to_end(&mut response)).await;
+    assert!(!String::from_utf8_lossy(&response).contains("stream"), "{response:?}");
+
+    let trusting = TlsFiles { ca: Some(files.path("ca").into()), ..TlsFiles::default() };
+    let stream = corriere_net::tls::connect(Peer::open(&app).await.0, "127.0.0.1", trusting).await.unwrap();
+    let mut ann = Peer(stream).log_in("ann").await;
+    assert_eq!(ann.exchange(PING, PONG).await, PONG);
+}
+
+#[tokio::test]
+async fn blocked_sends_delay_a_ping_and_outlive_their_sender_but_its_rooms_do_not() {
+    let app = start("xmpp-blocked", "policies.bob = { topic = 'bob', max_messages = 1 }").await;
+    let broker = app.broker().unwrap();
+    let [lobby, full] = ["lobby", "bob"].map(|name| Destination::topic(name).unwrap());
+    let connection = vm_connection(broker, "jms.clientID=archive").await;
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    session.create_durable_consumer(&full, "all").await.unwrap().close().await.unwrap();
+    let blocked_sends = || broker.status().destinations.iter().map(|it| it.blocked_sends).sum::<usize>();
+
+    let mut ann = Peer::open(&app).await.log_in("ann").await;
+    assert_eq!(ann.exchange(&format!("{}{PING}", message("bob@shop", "stored")), PONG).await, PONG);
+    let request = format!("{}{PING}{}", message("bob@shop", "blocked"), join("lobby"));
+    let joined = ann.exchange(&request, "<subject/></message>").await;
+    assert!(!joined.contains(PONG), "{joined}");
+
+    // After this much, the broker stops reading. Only a failed write then reveals that the client has gone.
+    let large = "x".repeat(3 * 1024 * 1024);
+    or_timeout(ann.exchange(&message("bob@shop", &large), "")).await;
+    wait_until("two sends are blocked", || blocked_sends() == 2).await;
+    drop(ann);
+    or_timeout(Box::pin(async {
+        while broker.consumers().iter().any(|it| it.destination == lobby) {
+            send_text(&session, &lobby, "anybody there?").await;
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }))
+    .await;
+
+    let consumer = session.create_durable_consumer(&full, "all").await.unwrap();
+    for expected in ["stored", "blocked", &large] {
+        assert!(text(next(&consumer).await.message()) == expected, "expected {expected:.10}");
+    }
 }

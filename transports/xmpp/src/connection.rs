@@ -98,6 +98,7 @@ impl Connection<'_> {
         let mut interruption = pin!(interruption(client));
         // A response can be much larger than its request, so the driver must also admit the buffered stanzas.
         let mut is_admitted = true;
+        let mut is_writable = true;
         loop {
             while is_admitted && let Some(frame) = link.next_buffered()? {
                 let Frame::Stanza(markup) = frame else { return Ok(()) };
@@ -107,6 +108,10 @@ impl Connection<'_> {
                     request.answer(outcome, &mut link.encoder)?;
                 }
                 is_admitted = driver.may_continue(link.encoder.buffer.len());
+            }
+            if !is_writable {
+                // Blocked sends can delay the end of the input, and these subscriptions could be what blocks them.
+                session.unsubscribe_all();
             }
             while let Ok(item) = inbound.try_recv() {
                 session.receive(item, &mut link.encoder)?;
@@ -125,8 +130,9 @@ impl Connection<'_> {
                     Ok(Event::Input) => is_admitted = true,
                     Ok(Event::Completed(request, outcome)) => request.answer(outcome, &mut link.encoder)?,
                     Ok(Event::HeartbeatDue) => link.encoder.buffer.push(b' '),
+                    Ok(Event::Writable | Event::Idle) => {}
                     // A client that cannot be written to may have sent messages that the broker has not read yet.
-                    Ok(Event::Writable | Event::Idle) | Err(driver::Error::Write(_)) => {}
+                    Err(driver::Error::Write(_)) => is_writable = false,
                     Err(driver::Error::Closed | driver::Error::Read(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
                 },
