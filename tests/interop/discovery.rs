@@ -12,17 +12,12 @@ use corriere_core::{AcknowledgeMode, ConnectionFactory, Session};
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
-use corriere_tests::java;
 use corriere_tests::process::KillOnDrop;
+use corriere_tests::{http_client, java, network_namespace};
 
-/// Set in the copy of the test that runs in the namespace. It holds the arguments of `java`, one per line, because
-/// compiling the classes again would delete those that other tests are using.
+/// Passes the arguments of `java` to the copy of the test in the namespace, one per line, because compiling the
+/// classes again would delete those that other tests are using.
 const JAVA_VARIABLE: &str = "CORRIERE_TEST_DISCOVERY_JAVA";
-/// ActiveMQ does not use multicast on a loopback interface.
-const NETWORK: &str =
-    "PATH=$PATH:/usr/sbin:/sbin; ip link set lo up; ip link add eth0 type veth peer name eth1
-                       ip address add 10.0.0.1/24 dev eth0; ip link set eth0 up; ip link set eth1 up
-                       ip route add default dev eth0";
 /// The other broker that ActiveMQ lists.
 const LISTED_URL: &str = "tcp://127.0.0.1:5";
 
@@ -45,54 +40,84 @@ async fn wait_until_listed(factory: &ConnectionFactory, url: &str) {
     wait_until("the list of brokers", || factory.broker_factories().iter().any(|it| it.url() == url)).await;
 }
 
-#[tokio::test]
-async fn failover_client_moves_to_a_broker_that_it_has_learned_of() {
-    let milan =
-        Box::pin(start_application("[broker]\nname = 'listed'\nlisten = ['tcp://127.0.0.1:0']")).await;
+/// Starts the broker `name`, and a second broker that has a bridge to it and lists it. Returns
+/// the second broker first, as soon as it lists the other.
+async fn start_network(name: &str) -> (Application, Application) {
+    let listen = "listen = ['tcp://127.0.0.1:0']";
+    let milan = Box::pin(start_application(&format!("[broker]\nname = '{name}'\n{listen}"))).await;
     let milan_url = milan.listen_urls().remove(0);
     let rome = Box::pin(start_application(&format!(
-        "[broker]\nname = 'listing'\nlisten = ['tcp://127.0.0.1:0']\nupdate_cluster_clients = true\n\
-         bridges.listed.url = '{milan_url}'"
+        "[broker]\nname = '{name}-lister'\n{listen}\nupdate_cluster_clients = true\n\
+         bridges.{name}.url = '{milan_url}'"
     )))
     .await;
-    let client = factory(&format!("failover:({})", rome.listen_urls()[0]));
-    let session = open_session(&client).await;
+    let client = factory(&failover_url(&rome));
+    let connection = or_timeout(client.create_connection()).await.unwrap();
     wait_until_listed(&client, &milan_url).await;
+    connection.close().await.unwrap();
+    (rome, milan)
+}
+
+fn failover_url(broker: &Application) -> String {
+    format!("failover:({})", broker.listen_urls()[0])
+}
+
+#[tokio::test]
+async fn failover_client_moves_to_a_broker_that_it_has_learned_of() {
+    let (rome, milan) = Box::pin(start_network("listed")).await;
+    let client = factory(&failover_url(&rome));
+    let session = open_session(&client).await;
+    wait_until_listed(&client, &milan.listen_urls()[0]).await;
 
     _ = Box::pin(rome.stop()).await;
     send_text(&session, &queue("orders"), "moved").await;
     assert_receives(&open_session(&factory("vm://listed")).await, "orders", "moved").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ's client"]
+async fn java_failover_client_moves_to_a_broker_that_it_has_learned_of() {
+    let (rome, _milan) = Box::pin(start_network("listed-for-java")).await;
+    // The bridge leads only from the first broker to the second, so the client must move to get this.
+    send_text(&open_session(&factory("vm://listed-for-java")).await, &queue("orders"), "moved").await;
+    let mut command = java::command("ReceiveOne", &[failover_url(&rome).as_str(), "orders"]);
+    let mut process = KillOnDrop(java::start(command.stdout(Stdio::piped())));
+    let mut lines = BufReader::new(process.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().as_deref(), Some("waiting"));
+    _ = Box::pin(rome.stop()).await;
+    assert_eq!(lines.next().as_deref(), Some("received moved"));
+}
+
+/// The broker that a bridge's target lists could be anybody else, even the bridge's source.
+#[tokio::test]
+async fn bridge_does_not_move_to_a_listed_broker() {
+    let (rome, milan) = Box::pin(start_network("listed-for-bridge")).await;
+    // With one attempt, a failover connection gives up when it has tried each broker that it knows.
+    let turin = Box::pin(start_application(&format!(
+        "[broker]\nname = 'list-ignorer'\nbridges.rome.url = '{}?maxReconnectAttempts=1'",
+        failover_url(&rome)
+    )))
+    .await;
+    let health = || turin.health().liveness().components["bridges.rome.outbound"].clone();
+    wait_until("a healthy bridge", || health().status == HealthStatus::Up).await;
+    _ = Box::pin(rome.stop()).await;
+    wait_until("the bridge has given up", || format!("{:?}", health()).contains("gave up")).await;
+    drop(milan);
+}
+
 #[test]
 #[ignore = "needs Java, ActiveMQ and network namespaces"]
 fn brokers_clients_and_peers_find_each_other() {
-    if let Ok(java_arguments) = std::env::var(JAVA_VARIABLE) {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.block_on(Box::pin(java_and_rust_find_each_other(&java_arguments)));
-        runtime.block_on(Box::pin(peers_exchange_messages()));
-        runtime.block_on(Box::pin(forged_announcements_get_no_credentials()));
-        return;
+    if !network_namespace::is_inside() {
+        let program = java::command("Discovery", &[LISTED_URL]);
+        let arguments: Vec<_> = program.get_args().map(|argument| argument.to_str().unwrap()).collect();
+        let name = "discovery::brokers_clients_and_peers_find_each_other";
+        return network_namespace::run_test(name, &[(JAVA_VARIABLE, &arguments.join("\n"))]);
     }
-    let unshare = |flags: &str, script: &str| {
-        let mut command = Command::new("unshare");
-        command.args([flags, "sh", "-ec", script]);
-        command
-    };
-    let is_usable =
-        |flags: &&str| unshare(flags, NETWORK).output().is_ok_and(|output| output.status.success());
-    let Some(flags) = ["-n", "-rn"].into_iter().find(is_usable) else {
-        eprintln!("skipped: this user or kernel cannot create network namespaces");
-        return;
-    };
-    let program = java::command("Discovery", &[LISTED_URL]);
-    let arguments: Vec<_> = program.get_args().map(|argument| argument.to_str().unwrap()).collect();
-    let name = "discovery::brokers_clients_and_peers_find_each_other";
-    let mut test = unshare(flags, &format!("{NETWORK}; exec \"$0\" --ignored --nocapture --exact {name}"));
-    test.arg(std::env::current_exe().unwrap()).env(JAVA_VARIABLE, arguments.join("\n"));
-    let output = test.stderr(Stdio::inherit()).output().unwrap();
-    let report = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && report.contains("1 passed"), "{report}");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(Box::pin(java_and_rust_find_each_other(&std::env::var(JAVA_VARIABLE).unwrap())));
+    runtime.block_on(Box::pin(peers_exchange_messages()));
+    runtime.block_on(Box::pin(forged_announcements_get_no_credentials()));
 }
 
 async fn java_and_rust_find_each_other(java_arguments: &str) {
@@ -120,8 +145,10 @@ async fn java_and_rust_find_each_other(java_arguments: &str) {
 }
 
 async fn start_peer(name: &str) -> (Application, Session) {
-    let config =
-        format!("broker.allow_anonymous = true\nconnection_factories.default.url = 'peer://shop/{name}'");
+    let config = format!(
+        "broker.allow_anonymous = true\nconnection_factories.default.url = 'peer://shop/{name}'\n\
+         management.listen = '127.0.0.1:0'"
+    );
     let application = Box::pin(start_application(&config)).await;
     let session = open_session(&application.bean::<ConnectionFactory>("default").unwrap()).await;
     (application, session)
@@ -140,6 +167,15 @@ async fn peers_exchange_messages() {
     wait_until("a healthy bridge", || bridge() == Some(HealthStatus::Up)).await;
     _ = Box::pin(kitchen.stop()).await;
     wait_until("the removal of the bridge", || bridge().is_none()).await;
+
+    // The counters keep what a removed bridge has forwarded.
+    let management = till.management_url().unwrap();
+    let (_, metrics) = http_client::get(management.trim_start_matches("http://"), "/metrics");
+    for line in
+        [r#"corriere_bridge_up{bridge="peers"} 0"#, r#"corriere_bridge_forwarded_total{bridge="peers"} 1"#]
+    {
+        assert!(metrics.lines().any(|it| it == line), "expected {line} in {metrics}");
+    }
 }
 
 async fn forged_announcements_get_no_credentials() {

@@ -14,6 +14,7 @@ pub mod isolated_runtime;
 pub mod java;
 pub mod log_capture;
 pub mod model;
+pub mod network_namespace;
 pub mod process;
 pub mod rabbitmq;
 pub mod random;

@@ -14,6 +14,7 @@
 
 mod amqp;
 mod attacks;
+mod discovery;
 mod http;
 mod openwire;
 mod stomp;
@@ -205,6 +206,8 @@ impl Bystander {
         check("create a temporary queue", session.create_temporary_queue()).await;
         check("close a connection", connection.close()).await;
 
+        // UDP clients share one socket buffer, so a flood may disconnect them. It must not affect TCP clients.
+        let kind = if kind.name == "udp" { PROTOCOLS[0] } else { kind };
         // XMPP reaches only topics.
         let mut subscriber = None;
         if kind.name == "xmpp" {
@@ -290,6 +293,15 @@ async fn attack_every_protocol(app: &Application, random: &mut Random, duration:
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
+fn count_panics() {
+    // The broker and tokio both catch panics.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        PANICS.fetch_add(1, Ordering::Relaxed);
+        report(panic);
+    }));
+}
+
 fn check_process(baseline: usize) {
     assert_eq!(PANICS.load(Ordering::Relaxed), 0, "the broker panicked");
     let growth = MEMORY.peak_usage().saturating_sub(baseline);
@@ -334,12 +346,7 @@ fn attack_new_broker(seed: u64, duration: Duration, calibrates: bool) {
 #[test]
 fn logged_in_users_cannot_crash_the_broker_exhaust_its_memory_or_stall_a_bystander() {
     let _measurement = MEASUREMENT.blocking_lock();
-    // The broker and tokio both catch panics.
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        PANICS.fetch_add(1, Ordering::Relaxed);
-        report(panic);
-    }));
+    count_panics();
     let (seed, cases) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_CASES").unwrap_or(1));
     let (start, seconds) = (Instant::now(), env_u64("CORRIERE_HOSTILE_SECONDS"));
     let duration = Duration::from_secs(if seconds.is_some() || cases >= 100 { 5 } else { 1 });
