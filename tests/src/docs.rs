@@ -141,5 +141,8 @@ mod runbook {}
 #[doc = include_str!("../../docs/guide/activemq-migration.md")]
 mod activemq_migration {}
 
+#[doc = include_str!("../../docs/guide/activemq-features.md")]
+mod activemq_features {}
+
 #[doc = include_str!("../../docs/guide/tuning.md")]
 mod tuning {}

@@ -43,6 +43,23 @@ fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
 }
 
 #[test]
+fn every_test_in_the_table_of_activemq_features_exists() {
+    let page = read("docs/guide/activemq-features.md");
+    let is_heading = |line: &str| line.starts_with("| ActiveMQ |") || line.starts_with("| --- |");
+    let rows: Vec<_> = page.lines().filter(|line| line.starts_with('|') && !is_heading(line)).collect();
+    assert!(!rows.is_empty(), "no table found");
+    for row in rows {
+        let cells: Vec<_> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
+        let ["", _, _, test, file, ""] = cells[..] else { panic!("expected four cells: {row}") };
+        assert!(path(file).is_file(), "{file} does not exist");
+        // A test is a function, an entry of a macro, or a case of the Java suite.
+        let definitions = [format!("fn {test}("), format!(" {test}: "), format!("suite.add(\"{test}\"")];
+        let source = read(file);
+        assert!(definitions.iter().any(|it| source.contains(it)), "{file} has no test `{test}`");
+    }
+}
+
+#[test]
 fn toml_snippets_are_valid_configuration() {
     let guide = chapters().map(|chapter| format!("docs/guide/{chapter}"));
     let mut checked = 0;
