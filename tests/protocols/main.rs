@@ -5,4 +5,5 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod acceptors;
+mod mqtt;
 mod openwire;

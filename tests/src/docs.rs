@@ -111,6 +111,9 @@ mod java {}
 #[doc = include_str!("../../docs/guide/protocols.md")]
 mod protocols {}
 
+#[doc = include_str!("../../docs/guide/mqtt.md")]
+mod mqtt {}
+
 #[doc = include_str!("../../docs/guide/stomp.md")]
 mod stomp {}
 

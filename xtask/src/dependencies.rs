@@ -22,6 +22,7 @@ const SQL: &str = "corriere-sql";
 const REPLICATION: &str = "corriere-replication";
 const STOMP: &str = "corriere-stomp";
 const AMQP: &str = "corriere-amqp";
+const MQTT: &str = "corriere-mqtt";
 const HTTP: &str = "corriere-http";
 const XMPP: &str = "corriere-xmpp";
 const RABBITMQ: &str = "corriere-rabbitmq";
@@ -59,7 +60,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         ADMIN | REPLICATION => (&[CORE, BROKER, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
-            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
+            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, CONTAINER, FACADE], &[REPLICATION]),

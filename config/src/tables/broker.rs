@@ -28,7 +28,7 @@ pub struct EmbeddedBrokerConfig {
     #[key(expects = "a name of letters, digits, `.`, `_` and `-` (not only dots)")]
     pub name: String,
     /// Addresses on which the broker accepts clients. The scheme selects the protocol: `tcp` or `udp` (OpenWire), `stomp`,
-    /// `ws`, `amqp`, `http`, `xmpp` or `auto`.
+    /// `ws`, `amqp`, `mqtt`, `http`, `xmpp` or `auto`.
     #[key(default = [], equivalent = "`transportConnector`")]
     #[key(expects = "a list of addresses such as [\"tcp://127.0.0.1:61616\"]")]
     pub listen: Option<Setting<Vec<String>>>,

@@ -27,7 +27,7 @@ pub(crate) struct Options {
     #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
     config: Option<PathBuf>,
     /// URL on which to accept clients; may be repeated. The scheme selects the protocol: `tcp` (OpenWire),
-    /// `stomp`, `ws`, `amqp`, `http`, `xmpp`, or `auto` for all but XMPP. Default: `tcp://127.0.0.1:61616`.
+    /// `stomp`, `ws`, `amqp`, `mqtt`, `http`, `xmpp`, or `auto` for all but XMPP. Default: `tcp://127.0.0.1:61616`.
     #[arg(long, value_name = "URL")]
     listen: Vec<String>,
     /// Directory for persistent messages. Default: `data` in the current directory.

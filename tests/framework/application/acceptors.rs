@@ -57,7 +57,7 @@ async fn startup_fails_if_the_listen_address_is_in_use() {
 async fn startup_fails_if_the_listen_url_is_invalid_or_not_a_loopback_address() {
     for (url, part) in [
         ("tcp://0.0.0.0:0", "can be reached from other machines"),
-        ("mqtt://127.0.0.1:0", "unsupported scheme `mqtt` in listen URL"),
+        ("kafka://127.0.0.1:0", "unsupported scheme `kafka` in listen URL"),
         ("tcp://127.0.0.1:0?maximumConections=1", "did you mean `maximumConnections`?"),
     ] {
         let config = format!("[broker]\nname = \"refused-address\"\nlisten = [\"{url}\"]");

@@ -69,7 +69,7 @@ async fn invalid_listen_url_fails_startup() {
         ("xmpp://127.0.0.1:0?needClientAuth=true", "TLS requires a certificate"),
         ("auto://127.0.0.1:0?auto.protocols=xmpp", "option `auto.protocols`"),
         ("auto://127.0.0.1:0?trace=true", "unknown option `trace`"),
-        ("auto://127.0.0.1:0?auto.protocols=default,mqtt", "option `auto.protocols`"),
+        ("auto://127.0.0.1:0?auto.protocols=default,kafka", "option `auto.protocols`"),
         ("auto://127.0.0.1:0?transport.defaultHeartBeat=1", "two numbers"),
     ] {
         let error = start("invalid", &format!("listen = ['{url}']")).await.unwrap_err();

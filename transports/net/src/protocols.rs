@@ -138,7 +138,7 @@ impl Protocols {
                     url: address.to_owned(),
                     option: "auto.protocols",
                     value: names.join(","),
-                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,http`; \
+                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,mqtt,http`; \
                                `websocket` also needs a protocol to carry",
                 }));
             }

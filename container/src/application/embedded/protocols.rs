@@ -71,6 +71,11 @@ pub(super) fn enabled() -> Protocols {
     #[cfg(not(feature = "amqp"))]
     protocols.add_disabled("amqp", &["amqp", "amqps"]);
 
+    #[cfg(feature = "mqtt")]
+    protocols.add(|broker, _, options| corriere_mqtt::Mqtt::new(broker, options));
+    #[cfg(not(feature = "mqtt"))]
+    protocols.add_disabled("mqtt", &["mqtt", "mqtts"]);
+
     #[cfg(feature = "http")]
     protocols.add(|broker, _, options| corriere_http::Http::new(broker, options));
     #[cfg(not(feature = "http"))]

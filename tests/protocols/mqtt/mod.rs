@@ -1,0 +1,21 @@
+//! Tests of the MQTT acceptor. The rules for sessions, wills and retained messages are tested in the broker.
+
+mod client;
+mod messages;
+mod restart;
+mod sessions;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use corriere::Application;
+use corriere_tests::application_helpers::start_application;
+
+/// Starts a broker that listens on `scheme` and has the further `keys`. Also returns its URL.
+async fn start(scheme: &str, keys: &str) -> (Application, String) {
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+    let config = format!("[broker]\nname = 'mqtt-{number}'\nlisten = ['{scheme}://127.0.0.1:0']\n{keys}");
+    let app = Box::pin(start_application(&config)).await;
+    let url = app.listen_urls()[0].clone();
+    (app, url)
+}

@@ -1,0 +1,114 @@
+//! Takeover, wills, flow control, shared subscriptions and permissions.
+
+use bytes::Bytes;
+use rmqtt_codec::v5::{
+    Connect, ConnectAckReason, DisconnectReasonCode, LastWill, Packet, PublishAckReason, QoS,
+    SubscribeAckReason,
+};
+
+use super::client::{Device, clean, id, persistent, puback, publish};
+use super::start;
+
+fn with_will(connect: Connect, topic: &str, payload: &'static str) -> Connect {
+    let will = LastWill {
+        qos: QoS::AtMostOnce,
+        retain: false,
+        topic: topic.into(),
+        message: Bytes::from_static(payload.as_bytes()),
+        will_delay_interval_sec: None,
+        correlation_data: None,
+        message_expiry_interval: None,
+        content_type: None,
+        user_properties: Vec::new(),
+        is_utf8_payload: None,
+        response_topic: None,
+    };
+    Connect { last_will: Some(will), ..connect }
+}
+
+#[tokio::test]
+async fn takeover_resends_unacknowledged_messages_with_their_packet_ids() {
+    let (app, url) = start("mqtt", "").await;
+    let (mut sender, _) = Device::connect(&url, clean("sender")).await;
+    let connect = Connect { receive_max: Some(id(1)), ..persistent("device") };
+    let (mut first, _) = Device::connect(&url, connect.clone()).await;
+    first.subscribe("a", QoS::AtLeastOnce).await;
+    for payload in ["one", "two", "three"] {
+        sender.publish(publish("a", QoS::AtLeastOnce, payload)).await;
+    }
+    let one = first.receive("one").await;
+    first.send(puback(one.packet_id.unwrap())).await;
+    let two = first.receive("two").await;
+
+    let (mut second, ack) = Device::connect(&url, connect).await;
+    assert!(ack.session_present);
+    // The receive maximum has held back the third message.
+    let Packet::Disconnect(closed) = first.next().await else { panic!("expected DISCONNECT") };
+    assert_eq!(closed.reason_code, DisconnectReasonCode::SessionTakenOver);
+    let again = second.receive("two").await;
+    assert_eq!((again.dup, again.packet_id), (true, two.packet_id));
+    second.send(puback(again.packet_id.unwrap())).await;
+    assert!(!second.receive("three").await.dup);
+
+    let (third, ack) = Device::connect(&url, clean("device")).await;
+    assert!(!ack.session_present && app.broker().unwrap().durable_subscriptions().is_empty());
+    drop((sender, first, second, third));
+    drop(app.stop().await);
+}
+
+#[tokio::test]
+async fn will_is_published_only_without_a_normal_disconnect() {
+    let (app, url) = start("mqtt", "").await;
+    let (mut watcher, _) = Device::connect(&url, clean("watcher")).await;
+    watcher.subscribe("status", QoS::AtMostOnce).await;
+    Device::connect(&url, with_will(clean("polite"), "status", "polite")).await.0.disconnect().await;
+    drop(Device::connect(&url, with_will(clean("lost"), "status", "lost")).await);
+    watcher.receive("lost").await;
+    drop(watcher);
+    drop(app.stop().await);
+}
+
+#[tokio::test]
+async fn shared_subscription_passes_the_messages_of_a_lost_member_to_another() {
+    let (app, url) = start("mqtt", "").await;
+    let (mut sender, _) = Device::connect(&url, clean("sender")).await;
+    let (mut lost, _) = Device::connect(&url, clean("lost")).await;
+    assert_eq!(lost.subscribe("$share/g/jobs/#", QoS::ExactlyOnce).await, SubscribeAckReason::GrantedQos1);
+    sender.publish(publish("jobs/1", QoS::AtLeastOnce, "job")).await;
+    lost.receive("job").await;
+    let (mut other, _) = Device::connect(&url, persistent("other")).await;
+    other.subscribe("$share/g/jobs/#", QoS::AtLeastOnce).await;
+    drop(lost);
+    assert_eq!(other.receive("job").await.topic.as_str(), "jobs/1");
+    drop((sender, other));
+    drop(app.stop().await);
+}
+
+#[tokio::test]
+async fn permissions_apply_and_sessions_belong_to_their_users() {
+    let keys = "users.ada = { password = 'secret' }
+        users.eve = { password = 'secret' }
+        permissions.public = { topic = 'public.>', read = ['*'], write = ['*'] }";
+    let (app, url) = start("mqtt", keys).await;
+    let login = |user: &str| Connect {
+        username: Some(user.into()),
+        password: Some(Bytes::from_static(b"secret")),
+        ..persistent("device")
+    };
+    for refused in [clean("device"), with_will(login("ada"), "private", "will")] {
+        assert_eq!(Device::connect(&url, refused).await.1.reason_code, ConnectAckReason::NotAuthorized);
+    }
+    let (mut ada, _) = Device::connect(&url, login("ada")).await;
+    assert_eq!(ada.subscribe("#", QoS::AtMostOnce).await, SubscribeAckReason::NotAuthorized);
+    assert_eq!(ada.subscribe("public/#", QoS::AtMostOnce).await, SubscribeAckReason::GrantedQos0);
+
+    let (mut eve, ack) = Device::connect(&url, login("eve")).await;
+    assert!(!ack.session_present);
+    eve.send(Packet::Publish(Box::new(publish("private", QoS::AtLeastOnce, "denied")))).await;
+    let Packet::PublishAck(refusal) = eve.next().await else { panic!("expected PUBACK") };
+    assert_eq!(refusal.reason_code, PublishAckReason::NotAuthorized);
+    eve.publish(publish("public/news", QoS::AtLeastOnce, "allowed")).await;
+    ada.receive("allowed").await;
+    drop((ada, eve));
+    drop(app.stop().await);
+}

@@ -1,0 +1,134 @@
+//! A session's subscriptions. The broker chooses the messages, and these filters decide how each is sent.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use corriere_core::{Destination, Message, SubscriptionId};
+use rmqtt_codec::v5::QoS;
+
+use crate::link::MAILBOX;
+use crate::message;
+
+/// The options of one subscription.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Options {
+    pub(crate) qos: QoS,
+    pub(crate) no_local: bool,
+    pub(crate) retain_as_published: bool,
+    pub(crate) id: Option<NonZeroU32>,
+}
+
+impl Options {
+    /// Returns the form in which the broker stores the options, so it must not change.
+    pub(crate) fn to_bits(self) -> u64 {
+        u64::from(self.qos.value())
+            | (u64::from(self.no_local) << 2)
+            | (u64::from(self.retain_as_published) << 3)
+            | (u64::from(self.id.map_or(0, NonZeroU32::get)) << 32)
+    }
+
+    pub(crate) fn from_bits(bits: u64) -> Self {
+        Self {
+            qos: QoS::try_from((bits & 3) as u8).unwrap_or(QoS::AtLeastOnce),
+            no_local: (bits & 4) != 0,
+            retain_as_published: (bits & 8) != 0,
+            id: NonZeroU32::new((bits >> 32) as u32),
+        }
+    }
+}
+
+/// The combined options of all subscriptions that match a message.
+#[derive(Debug)]
+pub(crate) struct Matched {
+    pub(crate) qos: QoS,
+    pub(crate) retain_as_published: bool,
+    pub(crate) ids: Vec<NonZeroU32>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Filters {
+    client_id: Arc<str>,
+    user: Option<Arc<str>>,
+    exact: BTreeMap<Destination, Options>,
+    wildcards: BTreeMap<Destination, Options>,
+    /// The consumer of each shared subscription, by topic and group.
+    groups: BTreeMap<(Destination, Arc<str>), SubscriptionId>,
+    shared: BTreeMap<SubscriptionId, (Destination, Options)>,
+    last_consumer: SubscriptionId,
+}
+
+impl Filters {
+    pub(crate) fn new(client_id: Arc<str>, user: Option<Arc<str>>) -> Self {
+        Self {
+            client_id,
+            user,
+            exact: BTreeMap::new(),
+            wildcards: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            shared: BTreeMap::new(),
+            last_consumer: MAILBOX,
+        }
+    }
+
+    /// Adds or replaces a subscription. If it is new, returns the consumer through which its messages will arrive.
+    pub(crate) fn insert(
+        &mut self,
+        topic: &Destination,
+        group: Option<&Arc<str>>,
+        options: Options,
+    ) -> Option<SubscriptionId> {
+        let Some(group) = group else {
+            return self.unshared(topic).insert(topic.clone(), options).is_none().then_some(MAILBOX);
+        };
+        let consumer = *self.groups.entry((topic.clone(), Arc::clone(group))).or_insert_with(|| {
+            self.last_consumer.0 += 1;
+            self.last_consumer
+        });
+        self.shared.insert(consumer, (topic.clone(), options)).is_none().then_some(consumer)
+    }
+
+    /// Removes a subscription. If it existed, returns the consumer through which its messages arrived.
+    pub(crate) fn remove(&mut self, topic: &Destination, group: Option<&Arc<str>>) -> Option<SubscriptionId> {
+        let Some(group) = group else { return self.unshared(topic).remove(topic).map(|_| MAILBOX) };
+        let consumer = self.groups.remove(&(topic.clone(), Arc::clone(group)))?;
+        self.shared.remove(&consumer);
+        Some(consumer)
+    }
+
+    fn unshared(&mut self, topic: &Destination) -> &mut BTreeMap<Destination, Options> {
+        if topic.is_physical() { &mut self.exact } else { &mut self.wildcards }
+    }
+
+    /// Returns how to send a message that has arrived through `consumer`, or `None` if no subscription wants it.
+    pub(crate) fn find(&self, consumer: SubscriptionId, message: &Message) -> Option<Matched> {
+        let topic = message.headers().destination.as_ref()?;
+        let mut matched: Option<Matched> = None;
+        let mut add = |filter: &Destination, options: &Options| {
+            // A leading wildcard does not match the topics that start with `$`.
+            let is_hidden = topic.name().starts_with('$') && filter.name().starts_with(['*', '>']);
+            let is_local = options.no_local
+                && !message::is_replayed(message)
+                && message::is_from(message, &self.client_id, self.user.as_deref());
+            if is_hidden || is_local {
+                return;
+            }
+            let nothing = Matched { qos: QoS::AtMostOnce, retain_as_published: false, ids: Vec::new() };
+            let all = matched.get_or_insert(nothing);
+            all.qos = all.qos.max(options.qos);
+            all.retain_as_published |= options.retain_as_published;
+            all.ids.extend(options.id);
+        };
+        if consumer == MAILBOX {
+            if let Some(options) = self.exact.get(topic) {
+                add(topic, options);
+            }
+            for (filter, options) in self.wildcards.iter().filter(|(filter, _)| filter.includes(topic)) {
+                add(filter, options);
+            }
+        } else if let Some((filter, options)) = self.shared.get(&consumer) {
+            add(filter, options);
+        }
+        matched
+    }
+}

@@ -1,0 +1,143 @@
+//! The messages that a client publishes.
+//!
+//! The broker stores an exactly-once message atomically with its packet id, and `PUBREC` follows that write. `PUBCOMP`
+//! follows the write that frees the id. A crash can therefore neither let a repetition through, nor make a new message
+//! look like one.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU16;
+
+use corriere_core::Value;
+use corriere_core::provider::{Confirmation, MAILBOX_STATE_KEY, Receipt, SendMessage};
+use corriere_net::driver::Cost;
+use rmqtt_codec::types::Publish;
+use rmqtt_codec::v5::{Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason, QoS};
+
+use crate::codec::Codec;
+use crate::error::Result;
+use crate::link::{Link, Operation, StateKey};
+use crate::message::Publisher;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Ack,
+    Received,
+    Complete(PublishAck2Reason),
+}
+
+#[derive(Debug)]
+struct Response {
+    kind: Kind,
+    packet_id: NonZeroU16,
+    /// `None` until the broker has answered.
+    outcome: Option<Result>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Inbound {
+    publisher: Publisher,
+    /// The packet ids of the exactly-once messages that await `PUBREL`.
+    received: BTreeSet<NonZeroU16>,
+    /// The responses in the order of their requests, which MQTT requires.
+    responses: VecDeque<Response>,
+    /// The number of the first element of `responses`.
+    first_response: u64,
+}
+
+impl Inbound {
+    pub(crate) fn new(publisher: Publisher) -> Self {
+        Self { publisher, received: BTreeSet::new(), responses: VecDeque::new(), first_response: 0 }
+    }
+
+    /// Restores a packet id of the previous connection.
+    pub(crate) fn resume(&mut self, packet_id: NonZeroU16) {
+        self.received.insert(packet_id);
+    }
+
+    pub(crate) fn publish(&mut self, publish: &Publish, link: &mut Link) -> Result {
+        let mut message = self.publisher.decode(publish, link.upstream.now())?;
+        let operation = match publish.packet_id {
+            None => Operation::Publish,
+            Some(id) if publish.qos == QoS::AtLeastOnce => self.enqueue(Kind::Ack, id),
+            Some(id) => {
+                let operation = self.enqueue(Kind::Received, id);
+                if !self.received.insert(id) {
+                    respond_in_turn(operation, link);
+                    return Ok(());
+                }
+                if link.is_durable {
+                    let key = Value::Int(StateKey::Received(id).number().cast_signed());
+                    message.properties_mut_unchecked().set_unchecked(MAILBOX_STATE_KEY, key);
+                }
+                operation
+            }
+        };
+        // MQTT 3 cannot reject a message, so a full broker slows the client instead.
+        let cost = Cost { bytes: message.size(), is_async_send: true, has_no_timeout: true };
+        let receipt = link.upstream.send(message, None, Some(SendMessage::NO_TIMEOUT));
+        link.driver.track(operation, receipt, cost);
+        Ok(())
+    }
+
+    /// Handles `PUBREL`.
+    pub(crate) fn release(&mut self, id: NonZeroU16, link: &mut Link) {
+        let is_known = self.received.remove(&id);
+        let reason = if is_known { PublishAck2Reason::Success } else { PublishAck2Reason::PacketIdNotFound };
+        let operation = self.enqueue(Kind::Complete(reason), id);
+        if is_known && link.is_durable {
+            link.put(operation, StateKey::Received(id), None, None);
+        } else {
+            respond_in_turn(operation, link);
+        }
+    }
+
+    fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16) -> Operation {
+        self.responses.push_back(Response { kind, packet_id, outcome: None });
+        Operation::Respond(self.first_response + self.responses.len() as u64 - 1)
+    }
+
+    /// Records the outcome for the response `number`, and encodes the responses that are due. Fails if the client can
+    /// learn of a failure only from the end of its connection. No later response is then sent.
+    pub(crate) fn complete(&mut self, number: u64, outcome: Result, codec: &mut Codec) -> Result {
+        if let Some(response) = self.responses.get_mut((number - self.first_response) as usize) {
+            response.outcome = Some(outcome);
+        }
+        while let Some(Response { kind, packet_id, outcome: Some(outcome) }) = self.responses.front() {
+            let (kind, packet_id) = (*kind, *packet_id);
+            let mut ack = PublishAck { packet_id, ..PublishAck::default() };
+            if let Err(error) = outcome {
+                if error.is_silent || !codec.is_v5() || matches!(kind, Kind::Complete(_)) {
+                    return Err(error.clone());
+                }
+                ack.reason_code = error.reason(PublishAckReason::UnspecifiedError);
+                ack.reason_string = codec.reason_string(error);
+                if kind == Kind::Received {
+                    self.received.remove(&packet_id);
+                }
+            }
+            codec.encode(match kind {
+                Kind::Ack => Packet::PublishAck(ack),
+                Kind::Received => Packet::PublishReceived(ack),
+                Kind::Complete(reason_code) => {
+                    Packet::PublishComplete(PublishAck2 { packet_id, reason_code, ..PublishAck2::default() })
+                }
+            });
+            self.responses.pop_front();
+            self.first_response += 1;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_many_waiting(&self) -> bool {
+        self.responses.len() > 2 * usize::from(u16::MAX)
+    }
+
+    pub(crate) fn free_spare_memory(&mut self) {
+        self.responses.shrink_to_fit();
+    }
+}
+
+/// Completes a request that needs nothing from the broker.
+fn respond_in_turn(operation: Operation, link: &mut Link) {
+    link.driver.track(operation, Receipt::ready(Ok(Confirmation::Done)), Cost::default());
+}
