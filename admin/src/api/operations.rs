@@ -147,8 +147,9 @@ pub(super) async fn retry_edited(
             }
         }
     };
-    // A parked message without an original destination is retried in its own queue.
-    let target = pending.message.original_destination().unwrap_or_else(|| queue.destination().clone());
+    // A parked message without an original destination is retried where it was sent, which may not be this queue.
+    let sent_to = pending.message.headers().destination.as_ref().unwrap_or(queue.destination());
+    let target = pending.message.original_destination().unwrap_or_else(|| sent_to.clone());
     caller.require(Permission::Write, &target)?;
     let mut edited = edit(&pending.message, request)?;
     // Consumers trust this property to name the author of the content.

@@ -498,3 +498,23 @@ fn paused_queue_holds_back_new_messages_and_redeliveries_until_it_is_resumed() {
     set_paused(&mut harness, &orders, false);
     assert_eq!(harness.received(consumer).iter().map(sequence_of).collect::<Vec<_>>(), [1, 2]);
 }
+
+#[test]
+fn pending_redelivery_from_a_paused_queue_does_not_block_the_other_queues_of_a_consumer() {
+    for name in ["orders.*", "orders.eu,orders.us"] {
+        let mut harness = Harness::new();
+        let paused = filled_queue(&mut harness, "orders.eu", 1);
+        let connection = harness.connect();
+        let consumer = harness.consumer(connection, &queue(name), window(10));
+        assert_eq!(harness.received(consumer).len(), 1);
+
+        set_paused(&mut harness, &paused, true);
+        harness.ack(consumer, 1, 1, failed());
+        harness.send(connection, message(&queue("orders.us"), 2));
+        harness.advance(3_600 * SECOND);
+        assert_eq!(harness.received(consumer).iter().map(sequence_of).collect::<Vec<_>>(), [2], "{name}");
+
+        set_paused(&mut harness, &paused, false);
+        assert_eq!(harness.received(consumer).iter().map(sequence_of).collect::<Vec<_>>(), [1], "{name}");
+    }
+}

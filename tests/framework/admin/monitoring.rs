@@ -52,6 +52,28 @@ async fn held_messages_are_attributed_to_their_consumer_or_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn held_messages_are_attributed_to_their_open_or_prepared_transaction() {
+    let (app, client) = start("").await;
+    let reasons = || app.broker().unwrap().destination_status(&queue("work")).unwrap().wait_reasons;
+    client.ok("POST queues/work/messages", r#"{"messages": [{}]}"#);
+    let factory = ConnectionFactory::from_url(&format!("vm://{}", app.broker().unwrap().name())).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+    connection.start().unwrap();
+    let xa = connection.create_xa_session().await.unwrap();
+    let branch = corriere_core::Xid { format: 1, global: vec![1].into(), branch: vec![2].into() };
+    xa.start(&branch).await.unwrap();
+    let consumer = xa.create_consumer(&queue("work")).await.unwrap();
+    drop(next(&consumer).await);
+    xa.end(&branch).await.unwrap();
+    wait_until("the transaction holds the message", || reasons() == [WaitReason::OpenTransaction]).await;
+
+    xa.prepare(&branch).await.unwrap();
+    assert_eq!(reasons(), [WaitReason::PreparedBranch]);
+    xa.commit(&branch).await.unwrap();
+    wait_until("the message is consumed", || reasons().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn admin_api_reports_which_limit_is_blocking_a_producer() {
     let (app, client) = start("policies.short = { queue = 'work', max_messages = 1 }").await;
     client.send("queues/work", 1);

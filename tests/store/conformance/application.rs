@@ -2,6 +2,7 @@
 
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_broker::WaitReason;
 use corriere_core::xa::Vote;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::client_helpers::{next, queue, send_text, text};
@@ -121,6 +122,30 @@ fn prepared_xa_send_to_a_composite_destination_can_be_committed_after_a_restart(
                 assert_eq!(xa.prepare(&branch).await.unwrap(), Vote::Prepared);
             }
             connection.close().await.unwrap();
+        });
+    });
+}
+
+#[test]
+fn paused_queue_stays_paused_after_a_restart() {
+    before_and_after_a_restart("pausing", |app, is_restarted| {
+        RUNTIME.block_on(async {
+            let (template, broker) = (template("vm://pausing"), app.broker().unwrap());
+            if !is_restarted {
+                template.to("orders").convert_and_send("order").await.unwrap();
+                let handle = broker.queue("orders").unwrap();
+                // Resuming a running queue and pausing a paused one change nothing.
+                handle.resume().await.unwrap();
+                handle.pause().await.unwrap();
+                handle.pause().await.unwrap();
+                return;
+            }
+            assert_eq!(broker.destination_status(&orders()).unwrap().wait_reasons, [WaitReason::Paused]);
+            assert!(broker.durable_subscriptions().is_empty());
+            let handle = broker.queue("orders").unwrap();
+            handle.resume().await.unwrap();
+            let received = template.receive_and_convert_from::<String>("orders").await.unwrap();
+            assert_eq!(received.as_deref(), Some("order"));
         });
     });
 }

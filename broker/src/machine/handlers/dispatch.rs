@@ -163,7 +163,9 @@ impl Machine {
             && consumer.can_receive()
             && let Some(EntryKey { queue, position }) = consumer.first_reserved()
             && let Some(queue) = self.destinations.queue_mut(queue).expected()
-            && !queue.is_paused()
+            && (!queue.is_paused()
+                || consumer.destination().is_wildcard()
+                || consumer.destination().is_composite())
             && let Some(entry) = queue.backlog().get(position).expected()
             && entry.is_due(self.context.now())
             && !entry.awaits_expiry(self.context.now())
@@ -177,6 +179,12 @@ impl Machine {
             }
             self.context.budget().charge(MESSAGE_COST);
             has_dispatched = true;
+            if queue.is_paused() {
+                // The reservation would keep the consumer from its other queues for the whole pause.
+                consumer.unreserve(queue.key().at(position));
+                queue.backlog_mut().make_available(position, self.context.now());
+                continue;
+            }
             if entry.is_paged_out() {
                 // Each consumer loads one reserved message at a time, so the read-ahead limits do not apply.
                 if let Some(id) = queue.backlog_mut().begin_load(position) {
