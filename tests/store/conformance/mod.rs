@@ -7,6 +7,7 @@
 
 mod application;
 mod backups;
+mod broker_state;
 mod cluster;
 mod contents;
 mod contract;

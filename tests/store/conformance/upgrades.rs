@@ -21,6 +21,7 @@ use flate2::write::GzEncoder;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 
+use crate::conformance::broker_state::{assert_state, write_state};
 use crate::conformance::contents::{ROUNDS, assert_contents, dispatch, round, write_history};
 use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, Store, assert_fails, wait_until};
 
@@ -156,6 +157,16 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
         assert_fails(inspect::verify(&disk(), directory.path()), "store format 99");
         assert_fails(restore(&disk(), std::io::empty(), directory.path()), "store format 99");
         assert!(read_tree(directory.path()) == before);
+    }
+}
+
+#[test]
+fn broker_recovers_its_own_state_from_each_generation() {
+    regenerate("broker", |directory| RUNTIME.block_on(Box::pin(write_state(directory))));
+    for generation in 1..=GENERATION {
+        let directory = tempfile::tempdir().unwrap();
+        unpack("broker", generation, directory.path());
+        RUNTIME.block_on(Box::pin(assert_state(directory.path())));
     }
 }
 
