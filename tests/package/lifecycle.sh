@@ -73,6 +73,16 @@ kill -KILL "$pid"
 eventually has_restarted "$pid"
 expect_message
 
+step "a backup is restored as in the guide, and only by the broker's user"
+corriere backup monday.backup >/dev/null
+systemctl stop corriere
+mv /var/lib/corriere/local /var/lib/corriere/local.old
+restore=(corriere restore - --config /etc/corriere/broker.toml --data /var/lib/corriere)
+fails "${restore[@]}" <monday.backup
+runuser -u corriere -- "${restore[@]}" <monday.backup >/dev/null
+systemctl start corriere
+expect_message
+
 step 'upgrading restarts the broker, and keeps the messages and the configuration'
 dpkg-deb --raw-extract "$package" next
 sed -i 's/^Version: .*/&+next/' next/DEBIAN/control

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use corriere_broker::fs::{Disk, FileSystem};
 use corriere_broker::journal::backup;
-use corriere_broker::journal::replica::CHECKPOINT_PATH;
+use corriere_broker::journal::replica::store_directories;
 use serde_json::json;
 use tempfile::NamedTempFile;
 use ureq::http::Method;
@@ -92,7 +92,10 @@ impl Restore {
             let length = file.metadata()?.len();
             (Box::new(file), Some(length))
         };
-        if directory.join(CHECKPOINT_PATH).exists() {
+        #[cfg(unix)]
+        check_owner(&directory).with_context(failure)?;
+        // A store that has lost its checkpoint can still be repaired.
+        if store_directories(&directory).iter().any(|it| Disk.list(it).is_ok_and(|files| !files.is_empty())) {
             terminal.confirm(&format!("replace all messages in {}", directory.display()))?;
         }
         let files: Arc<dyn FileSystem> = Arc::new(Disk);
@@ -116,4 +119,21 @@ impl Restore {
         let directory = broker.data_directory.context("`broker.data_directory` is not set")?;
         Ok(std::path::absolute(directory.value)?.join(broker.name))
     }
+}
+
+/// Fails if root would fill another user's directory with files that this user's broker cannot open.
+#[cfg(unix)]
+fn check_owner(store: &Path) -> Result<()> {
+    use std::os::unix::fs::MetadataExt;
+
+    // The store's own directory is missing after a disk has been replaced.
+    let Some(directory) = store.ancestors().take(2).find(|it| it.is_dir()) else { return Ok(()) };
+    let (name, owner) = (directory.display(), directory.metadata()?.uid());
+    let probe = tempfile::tempfile_in(directory).with_context(|| format!("cannot write to {name}"))?;
+    ensure!(
+        owner == 0 || probe.metadata()?.uid() != 0,
+        "{name} belongs to user {owner}, who could not open root's files; run the restore as that user; \
+         nothing was changed"
+    );
+    Ok(())
 }

@@ -33,6 +33,8 @@ async fn backup_keeps_the_prepared_branch_that_an_export_reports_as_omitted() {
 
     let restore = |arguments: &str, code| finish(&mut corriere(directory.path(), arguments), "", code);
     assert!(restore("restore piped", 2).contains("pass --yes"));
+    fs::remove_file(directory.path().join("data/local/kr-store/state")).unwrap();
+    assert!(restore("restore piped", 2).contains("pass --yes"));
     assert!(restore("restore export.jsonl --yes", 2).contains("not a backup"));
     let input = File::open(directory.path().join("piped")).unwrap();
     let restored = corriere(directory.path(), "restore - --yes").stdin(input).output().unwrap();
