@@ -61,7 +61,8 @@ hierarchy=$(findmnt --noheadings --first-only --types cgroup2 --output TARGET) |
 }
 cgroup=$(mktemp -d "$hierarchy$(sed -n 's/^0:://p' /proc/self/cgroup)/corriere-test.XXXXXX")
 work=$(mktemp -d)
-bash "$0" --boot "$cgroup" "$work" "$(realpath "$1")" "$(realpath "$(dirname "$0")")" </dev/null &
+# systemd must end with this script, even if a SIGKILL skips the clean-up.
+setpriv --pdeathsig KILL bash "$0" --boot "$cgroup" "$work" "$(realpath "$1")" "$(realpath "$(dirname "$0")")" </dev/null &
 sandbox=$!
 
 clean_up() {
@@ -86,4 +87,6 @@ until init=$(pgrep --parent $sandbox --exact systemd) && [ -S "/proc/$init/root/
   fi
   sleep 0.1
 done
-timeout 600 nsenter --target "$init" --all --root --wd env -i PATH="$PATH" bash /run/test/lifecycle.sh
+# Without --foreground, Ctrl-C would not reach the test.
+timeout --foreground 600 nsenter --target "$init" --all --root --wd \
+  env -i PATH="$PATH" bash /run/test/lifecycle.sh </dev/null
