@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use corriere_core::virtual_topics::VirtualTopics;
+use corriere_core::virtual_topics::{consumer_queues, most_specific, topic_of};
 use corriere_core::{Destination, DestinationPattern, Selector};
 
 use crate::config::BrokerConfig;
@@ -49,25 +49,14 @@ impl ForwardRule {
 }
 
 impl BrokerConfig {
-    /// Returns the most specific of the configured virtual topics that `queue` belongs to, and its topic.
-    fn configured_virtual_topic(&self, queue: &Destination) -> Option<(&VirtualTopics, Destination)> {
-        if self.virtual_topics.is_empty() || is_internal(queue) {
-            return None;
-        }
-        let matching = self.virtual_topics.iter().filter_map(|it| Some((it, it.topic_of(queue)?)));
-        matching.reduce(|a, b| if b.0.topics.is_more_specific_than(&a.0.topics) { b } else { a })
-    }
-
     /// Like [`Destination::virtual_topic`], for both the configured and the default names.
     pub(crate) fn virtual_topic(&self, queue: &Destination) -> Option<Destination> {
-        match self.configured_virtual_topic(queue) {
-            Some((_, topic)) => Some(topic),
-            None => queue.virtual_topic(),
-        }
+        if is_internal(queue) { None } else { topic_of(&self.virtual_topics, queue) }
     }
 
     pub(crate) fn is_selector_aware(&self, queue: &Destination) -> bool {
-        self.configured_virtual_topic(queue).is_some_and(|(it, _)| it.is_selector_aware)
+        !is_internal(queue)
+            && most_specific(&self.virtual_topics, queue).is_some_and(|(it, _)| it.is_selector_aware)
     }
 
     /// Returns whether a client's first use of the physical `destination` may create it.
@@ -157,7 +146,7 @@ impl BrokerConfig {
                     }
                 }
             }
-            for queues in self.consumer_queues(source) {
+            for queues in consumer_queues(&self.virtual_topics, source) {
                 if self.find_cycle(&queues, is_mirrored, path, acyclic) {
                     return true;
                 }
@@ -166,15 +155,5 @@ impl BrokerConfig {
         }
         path.pop();
         false
-    }
-
-    /// Returns the patterns of the consumer queues that `topic` can have.
-    fn consumer_queues(&self, topic: &Destination) -> Vec<Destination> {
-        if !topic.is_topic() {
-            return Vec::new();
-        }
-        let prefixes = self.virtual_topics.iter().map(|it| it.prefix.as_str()).chain(["Consumer.*."]);
-        let queues = prefixes.filter_map(|it| Destination::queue(&format!("{it}{}", topic.name())).ok());
-        queues.filter(|queue| self.virtual_topic(queue).is_some_and(|it| it.overlaps(topic))).collect()
     }
 }

@@ -1,6 +1,9 @@
 //! Virtual topics with configured names. [`Destination::virtual_topic`] covers the default names.
 
-use crate::{Destination, DestinationPattern};
+use crate::{Destination, DestinationKind, DestinationPattern};
+
+/// What precedes the topic in the name of a consumer queue, unless another prefix is configured.
+pub const DEFAULT_PREFIX: &str = "Consumer.*.";
 
 /// A set of topics whose messages the broker copies to the queues named `prefix` + topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +57,45 @@ impl VirtualTopics {
     }
 }
 
+/// Returns the most specific of the `configured` virtual topics that `queue` belongs to, and its topic.
+#[must_use]
+pub fn most_specific<'a>(
+    configured: &'a [VirtualTopics],
+    queue: &Destination,
+) -> Option<(&'a VirtualTopics, Destination)> {
+    let matching = configured.iter().filter_map(|it| Some((it, it.topic_of(queue)?)));
+    matching.reduce(|a, b| if b.0.topics.is_more_specific_than(&a.0.topics) { b } else { a })
+}
+
+/// Like [`Destination::virtual_topic`], for both the `configured` and the default names.
+#[must_use]
+pub fn topic_of(configured: &[VirtualTopics], queue: &Destination) -> Option<Destination> {
+    match most_specific(configured, queue) {
+        Some((_, topic)) => Some(topic),
+        None => queue.virtual_topic(),
+    }
+}
+
+/// Returns the patterns of the consumer queues that `topic` can have, under the `configured` and the default names.
+#[must_use]
+pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec<Destination> {
+    if topic.kind() != DestinationKind::Topic {
+        return Vec::new();
+    }
+    let matching = configured.iter().filter(|it| it.topics.overlaps(topic));
+    let mut prefixes: Vec<&str> = matching.map(|it| it.prefix.as_str()).collect();
+    let has_default_name = topic.is_wildcard() || topic.name().starts_with("VirtualTopic.");
+    if has_default_name && !prefixes.contains(&DEFAULT_PREFIX) {
+        prefixes.push(DEFAULT_PREFIX);
+    }
+    let queues =
+        prefixes.into_iter().filter_map(|it| Destination::queue(&format!("{it}{}", topic.name())).ok());
+    queues.filter(|queue| topic_of(configured, queue).is_some_and(|it| it.overlaps(topic))).collect()
+}
+
 /// Returns the pattern for the names that match both patterns, or `None` if there are no such names.
-fn intersection(left: &str, right: &str) -> Option<String> {
+#[must_use]
+pub fn intersection(left: &str, right: &str) -> Option<String> {
     let (mut left, mut right) = (left.split('.'), right.split('.'));
     let mut segments: Vec<&str> = Vec::new();
     loop {

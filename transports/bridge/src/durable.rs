@@ -10,7 +10,8 @@
 //!   `max_hops` bounds the distance, so demand cannot keep itself alive in a ring.
 //!
 //! The consumer queue of a virtual topic is a durable subscription too. The bridge creates the same queue on the
-//! source, with a marker `demand-N-hops-D-GROUP`, so that no bridge takes that queue for a subscriber.
+//! source, with a marker `demand-N-hops-D-GROUP`, so that no bridge takes that queue for a subscriber. If the
+//! queue's name does not start with `Consumer.GROUP.`, `GROUP` is its whole prefix, including the final dot.
 //!
 //! `N` is the id of the route. It grows with each new route, so it also orders the subscriptions by age.
 //!
@@ -23,7 +24,7 @@ use corriere_core::provider::ListedSubscription;
 use corriere_core::{Destination, SubscriptionId};
 
 use crate::demand::{Route, RouteKind};
-use crate::options::Settings;
+use crate::options::{BridgeOptions, Settings};
 use crate::provenance;
 
 /// The distance in the marker of a consumer queue whose demand has ended. The bridge cannot delete the queue,
@@ -45,14 +46,19 @@ impl Route {
     }
 
     /// Returns the name of the route's durable subscription, or `None` if the route is not durable.
-    pub(crate) fn subscription_name(&self, id: SubscriptionId) -> Option<String> {
+    pub(crate) fn subscription_name(&self, id: SubscriptionId, options: &BridgeOptions) -> Option<String> {
         match self.kind {
             RouteKind::Durable => Some(format!("messages-{id}")),
             RouteKind::Marker if self.destination.is_topic() => {
                 Some(format!("demand-{id}-hops-{}", self.distance))
             }
             RouteKind::Marker => {
-                let group = self.destination.name().split('.').nth(1)?;
+                let topic = options.virtual_topic(&self.destination)?;
+                let prefix = self.destination.name().strip_suffix(topic.name())?;
+                let group = match prefix.split('.').collect::<Vec<_>>()[..] {
+                    ["Consumer", group, ""] => group,
+                    _ => prefix,
+                };
                 Some(format!("demand-{id}-hops-{}-{group}", self.distance))
             }
             RouteKind::Static | RouteKind::Dynamic | RouteKind::Reply(_) => None,
@@ -60,7 +66,11 @@ impl Route {
     }
 
     /// Restores a route from its durable subscription. Returns `None` if no bridge chose the name.
-    fn from_subscription(name: &str, topic: &Destination) -> Option<(SubscriptionId, Self)> {
+    fn from_subscription(
+        name: &str,
+        topic: &Destination,
+        options: &BridgeOptions,
+    ) -> Option<(SubscriptionId, Self)> {
         // Any client can imitate these names. A composite route would copy messages between its topics.
         if !topic.is_topic() || topic.is_composite() {
             return None;
@@ -69,8 +79,10 @@ impl Route {
             ["messages", id] => (id, Self::durable(topic.clone())),
             ["demand", id, "hops", distance] => (id, Self::marker(topic.clone(), distance.parse().ok()?)),
             ["demand", id, "hops", distance, group] => {
-                let queue = Destination::queue(&format!("Consumer.{group}.{}", topic.name())).ok()?;
-                if !queue.is_physical() || queue.virtual_topic().as_ref() != Some(topic) {
+                let prefix =
+                    if group.ends_with('.') { group.to_owned() } else { format!("Consumer.{group}.") };
+                let queue = Destination::queue(&format!("{prefix}{}", topic.name())).ok()?;
+                if !queue.is_physical() || options.virtual_topic(&queue).as_ref() != Some(topic) {
                     return None;
                 }
                 (id, Self::marker(queue, distance.parse().ok()?))
@@ -83,9 +95,12 @@ impl Route {
 
 /// Returns the routes that a bridge has stored on its source, oldest first. `listed` must have been requested
 /// with the bridge's client id.
-pub(crate) fn stored_routes(listed: &[ListedSubscription]) -> BTreeMap<SubscriptionId, Route> {
+pub(crate) fn stored_routes(
+    listed: &[ListedSubscription],
+    options: &BridgeOptions,
+) -> BTreeMap<SubscriptionId, Route> {
     let own = listed.iter().filter(|it| it.client_id.is_none());
-    own.filter_map(|it| Route::from_subscription(&it.name, &it.destination)).collect()
+    own.filter_map(|it| Route::from_subscription(&it.name, &it.destination, options)).collect()
 }
 
 fn consumer_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
@@ -93,11 +108,11 @@ fn consumer_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
 }
 
 /// Returns the consumer queues that no bridge has marked, which therefore belong to applications.
-fn application_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
+fn application_queues(listed: &[ListedSubscription], options: &BridgeOptions) -> HashSet<Destination> {
     let mut queues = consumer_queues(listed);
     for ListedSubscription { client_id, name, destination } in listed {
         let is_bridge = client_id.as_ref().is_none_or(|owner| provenance::next_broker(owner).is_some());
-        if is_bridge && let Some((_, route)) = Route::from_subscription(name, destination) {
+        if is_bridge && let Some((_, route)) = Route::from_subscription(name, destination, options) {
             queues.remove(&route.destination);
         }
     }
@@ -127,7 +142,7 @@ impl<'a> DurableDemand<'a> {
     /// Creates the state of a new link from the subscriptions of its `source`.
     pub(crate) fn new(settings: &'a Settings, source: &[ListedSubscription]) -> Self {
         let queues = consumer_queues(source);
-        let marked = stored_routes(source).into_values().map(|route| route.destination);
+        let marked = stored_routes(source, &settings.options).into_values().map(|route| route.destination);
         Self {
             settings,
             listed: None,
@@ -135,7 +150,7 @@ impl<'a> DurableDemand<'a> {
             superseded: HashSet::new(),
             target_queues: HashSet::new(),
             marked_queues: marked.filter(|it| queues.contains(it)).collect(),
-            source_queues: application_queues(source),
+            source_queues: application_queues(source, &settings.options),
             is_stale: false,
         }
     }
@@ -170,7 +185,7 @@ impl<'a> DurableDemand<'a> {
             Advisory::ConsumerOpened(consumer) if !consumer.is_browser => {
                 self.is_stale |= consumer.destination.members().any(|queue| {
                     queue.is_physical()
-                        && queue.virtual_topic().is_some()
+                        && self.settings.options.virtual_topic(&queue).is_some()
                         && !self.target_queues.contains(&queue)
                 });
             }
@@ -191,7 +206,7 @@ impl<'a> DurableDemand<'a> {
             let Some(owner) = client_id else { continue };
             listed.extend(self.demand_of(owner, name, destination));
         }
-        listed.extend(application_queues(target).into_iter().map(|queue| (queue, 0)));
+        listed.extend(application_queues(target, &self.settings.options).into_iter().map(|queue| (queue, 0)));
         self.listed = Some(listed);
         self.superseded.clear();
     }
@@ -202,7 +217,7 @@ impl<'a> DurableDemand<'a> {
             let distance = name.starts_with(NETWORK_CONNECTOR_PREFIX).into();
             return topics.members().filter(Destination::is_topic).map(|topic| (topic, distance)).collect();
         };
-        match Route::from_subscription(name, topics) {
+        match Route::from_subscription(name, topics, &self.settings.options) {
             Some((_, route))
                 if route.kind == RouteKind::Marker && next_broker != self.settings.source.name =>
             {
@@ -257,10 +272,11 @@ pub(crate) fn needs_queue(route: &Route) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use corriere_core::ConnectionFactory;
+    use corriere_core::virtual_topics::VirtualTopics;
+    use corriere_core::{ConnectionFactory, DestinationPattern};
 
     use super::*;
-    use crate::options::{BridgeOptions, Peer};
+    use crate::options::Peer;
 
     #[test]
     fn list_does_not_remove_demand_that_was_advised_after_its_request() {
@@ -306,15 +322,26 @@ mod tests {
     #[test]
     fn subscription_name_restores_its_route_unless_it_is_forged() {
         let topic = Destination::topic("VirtualTopic.orders").unwrap();
-        let queue = Destination::queue("Consumer.eu-billing.VirtualTopic.orders").unwrap();
-        for route in [Route::durable(topic.clone()), Route::marker(topic.clone(), 2), Route::marker(queue, 1)]
-        {
-            let name = route.subscription_name(SubscriptionId(7)).unwrap();
-            assert_eq!(Route::from_subscription(&name, &topic), Some((SubscriptionId(7), route)));
+        let [queue, custom] = ["Consumer.eu-billing.", "Sub.eu-billing."]
+            .map(|prefix| Destination::queue(&format!("{prefix}VirtualTopic.orders")).unwrap());
+        let topics = DestinationPattern::topic(">").unwrap();
+        let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false };
+        let options = BridgeOptions { virtual_topics: vec![names], ..BridgeOptions::default() };
+        for route in [
+            Route::durable(topic.clone()),
+            Route::marker(topic.clone(), 2),
+            Route::marker(queue, 1),
+            Route::marker(custom, 1),
+        ] {
+            let name = route.subscription_name(SubscriptionId(7), &options).unwrap();
+            assert_eq!(Route::from_subscription(&name, &topic, &options), Some((SubscriptionId(7), route)));
         }
-        for name in ["messages", "demand-7-hops-1-*", "demand-7-hops-1-a.b", "demand-7-hops-1-a,b"] {
-            assert_eq!(Route::from_subscription(name, &topic), None, "{name}");
+        assert_eq!(Route::from_subscription("messages", &topic, &options), None);
+        for group in ["*", "a.b", "a,b", "Sub.*.", "Other.a."] {
+            let name = format!("demand-7-hops-1-{group}");
+            assert_eq!(Route::from_subscription(&name, &topic, &options), None, "{name}");
         }
-        assert_eq!(Route::from_subscription("demand-7-hops-0", &Destination::topic("a,b").unwrap()), None);
+        let composite = Destination::topic("a,b").unwrap();
+        assert_eq!(Route::from_subscription("demand-7-hops-0", &composite, &options), None);
     }
 }

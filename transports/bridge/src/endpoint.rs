@@ -14,7 +14,7 @@ use corriere_core::{
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
 use crate::demand::{Route, RouteKind};
-use crate::options::{Peer, Settings, Side};
+use crate::options::{BridgeOptions, Settings, Side};
 use crate::provenance;
 
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
@@ -65,6 +65,7 @@ pub(crate) struct Endpoint {
     id: ConnectionId,
     session: SessionId,
     pub(crate) side: Side,
+    pub(crate) options: BridgeOptions,
     inputs: WeakUnboundedSender<Input>,
 }
 
@@ -78,13 +79,14 @@ pub(crate) struct Producer {
 impl Endpoint {
     /// Opens a connection without a client id.
     pub(crate) async fn connect(
-        peer: &Peer,
+        settings: &Settings,
         side: Side,
         inputs: UnboundedSender<Input>,
     ) -> Result<Self, Error> {
+        let peer = settings.peer(side);
         let connection = provenance::connection_id(&peer.name);
         let options = ConnectOptions { connection, client_id: None, ..peer.factory.connect_options() };
-        Self::open(peer, options, SessionId(1), side, inputs).await
+        Self::open(settings, options, SessionId(1), side, inputs).await
     }
 
     /// Opens the connection that owns the bridge's durable subscriptions. Its id never changes, so only a new
@@ -100,19 +102,21 @@ impl Endpoint {
             client_id: Some(provenance::client_id(&source.name, &target.name)),
             ..source.factory.connect_options()
         };
-        Self::open(source, options, session, Side::Source, inputs).await
+        Self::open(settings, options, session, Side::Source, inputs).await
     }
 
     async fn open(
-        peer: &Peer,
+        settings: &Settings,
         options: ConnectOptions,
         session: SessionId,
         side: Side,
         inputs: UnboundedSender<Input>,
     ) -> Result<Self, Error> {
         let (id, weak_inputs) = (options.connection.clone(), inputs.downgrade());
-        let connection = peer.factory.provider()?.connect(options, Arc::new(Sink(side, inputs))).await?;
-        let endpoint = Self { connection, id, session, side, inputs: weak_inputs };
+        let provider = settings.peer(side).factory.provider()?;
+        let connection = provider.connect(options, Arc::new(Sink(side, inputs))).await?;
+        let endpoint =
+            Self { connection, id, session, side, options: settings.options.clone(), inputs: weak_inputs };
         endpoint.submit(Command::OpenSession { session, mode: AcknowledgeMode::Individual }).await?;
         Ok(endpoint)
     }
@@ -131,9 +135,11 @@ impl Endpoint {
         route: &Route,
         credit: Credit,
     ) -> Result<Receipt, Error> {
-        let (kind, destination) = match route.subscription_name(subscription) {
+        let (kind, destination) = match route.subscription_name(subscription, &self.options) {
             // The marker of a consumer queue subscribes to the queue's topic.
-            Some(name) => (SubscriptionKind::Durable(name.into()), route.destination.virtual_topic()),
+            Some(name) => {
+                (SubscriptionKind::Durable(name.into()), self.options.virtual_topic(&route.destination))
+            }
             None => (SubscriptionKind::Unnamed, None),
         };
         Ok(self.submit(Command::OpenSubscription(Box::new(Subscribe {

@@ -48,7 +48,7 @@ impl<'a> Link<'a> {
     pub(crate) async fn open(settings: &'a Settings, attempt: u64) -> Result<Self, Error> {
         let (sender, inputs) = unbounded_channel();
         let (source, demand, stored) = open_source(settings, attempt, sender.clone()).await?;
-        let target = Endpoint::connect(&settings.target, Side::Target, sender).await?;
+        let target = Endpoint::connect(settings, Side::Target, sender).await?;
         if !settings.options.destinations.is_empty() {
             // The consumers of the source must be known first, because they restrict the routes.
             source.watch(ADVISORIES, CONSUMER_TOPICS).await?;
@@ -170,7 +170,7 @@ pub(crate) async fn open_source(
         }
         Err(error) => return Err(error),
     };
-    let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed));
+    let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed, options));
     // The source must retain the static topics even if the target has never been reachable.
     for route in demand.routes() {
         if !stored.values().any(|it| *it == route) {

@@ -39,7 +39,7 @@ async fn list_activemq(settings: &Settings, endpoint: &Endpoint) -> Result<Vec<L
         return request(endpoint).await;
     }
     let (sender, inputs) = unbounded_channel();
-    let helper = Endpoint::connect(settings.peer(endpoint.side), endpoint.side, sender).await?;
+    let helper = Endpoint::connect(settings, endpoint.side, sender).await?;
     // A bridge creates a marker before its queue, so the subscriptions must be listed after the queues.
     let mut listed = consumer_queues(&helper, inputs).await?;
     // ActiveMQ expects one request per connection. The source is asked once, under the bridge's client id.
@@ -70,7 +70,7 @@ async fn consumer_queues(
             match Advisory::from_message(&dispatch.message) {
                 Some(Advisory::DestinationCreated(queue)) if queue == end => return Ok(queues),
                 Some(Advisory::DestinationCreated(queue))
-                    if queue.is_physical() && queue.virtual_topic().is_some() =>
+                    if queue.is_physical() && helper.options.virtual_topic(&queue).is_some() =>
                 {
                     queues.push(ListedSubscription {
                         client_id: None,

@@ -1,6 +1,7 @@
 //! The settings of a bridge.
 
 use corriere_core::advisory::is_advisory_topic;
+use corriere_core::virtual_topics::{self, VirtualTopics};
 use corriere_core::{ConnectionFactory, ConnectionId, Destination, DestinationPattern};
 
 use crate::provenance;
@@ -56,6 +57,8 @@ pub struct BridgeOptions {
     /// The maximum number of forwarded messages per destination that may await the receiving broker's
     /// confirmation. Default: 100.
     pub prefetch: u32,
+    /// The virtual topics that both brokers have, in addition to those with the default names. Default: none.
+    pub virtual_topics: Vec<VirtualTopics>,
 }
 
 impl Default for BridgeOptions {
@@ -66,6 +69,7 @@ impl Default for BridgeOptions {
             static_destinations: Vec::new(),
             max_hops: 1,
             prefetch: 100,
+            virtual_topics: Vec::new(),
         }
     }
 }
@@ -91,6 +95,16 @@ impl BridgeOptions {
         self.is_dynamic(destination) || self.is_listed_as_static(destination)
     }
 
+    /// Returns the virtual topic whose consumer queue is `queue`.
+    pub(crate) fn virtual_topic(&self, queue: &Destination) -> Option<Destination> {
+        virtual_topics::topic_of(&self.virtual_topics, queue)
+    }
+
+    /// Returns the patterns of the consumer queues that `topic` can have.
+    pub(crate) fn consumer_queues(&self, topic: &Destination) -> Vec<Destination> {
+        virtual_topics::consumer_queues(&self.virtual_topics, topic)
+    }
+
     pub(crate) fn has_static_topics(&self) -> bool {
         self.static_destinations.iter().flat_map(Destination::members).any(|it| it.is_topic())
     }
@@ -105,8 +119,9 @@ impl BridgeOptions {
         if self.is_listed_as_static(destination) {
             return true;
         }
-        destination.name().starts_with("Consumer.")
-            && destination.virtual_topic().is_some_and(|topic| {
+        // A pattern that starts with a wildcard also matches ordinary queues.
+        !matches!(destination.name().split('.').next(), Some("*" | ">"))
+            && self.virtual_topic(destination).is_some_and(|topic| {
                 self.is_listed_as_static(&topic) && !self.forwards_consumer_queues(&topic)
             })
     }
@@ -114,24 +129,23 @@ impl BridgeOptions {
     /// Returns whether `topic` is a virtual topic whose messages cross the bridge in its consumer queues. The
     /// target must then not fill those queues from the topic, even if the filters allow only some of them.
     pub(crate) fn forwards_consumer_queues(&self, topic: &Destination) -> bool {
-        if !topic.is_topic() || !topic.name().starts_with("VirtualTopic.") {
-            return false;
-        }
-        let Ok(queues) = Destination::queue(&format!("Consumer.*.{}", topic.name())) else { return false };
-        if patterns(&self.static_destinations).any(|pattern| pattern.overlaps(&queues)) {
-            return true;
-        }
-        !self.is_listed_as_static(topic)
-            && patterns(&self.destinations).any(|pattern| pattern.overlaps(&queues))
-            && !patterns(&self.excluded_destinations).any(|pattern| pattern.matches(&queues))
+        self.consumer_queues(topic).iter().any(|queues| {
+            if patterns(&self.static_destinations).any(|pattern| pattern.overlaps(queues)) {
+                return true;
+            }
+            !self.is_listed_as_static(topic)
+                && patterns(&self.destinations).any(|pattern| pattern.overlaps(queues))
+                && !patterns(&self.excluded_destinations).any(|pattern| pattern.matches(queues))
+        })
     }
 
     /// Returns the destination in which the source must collect messages for a durable subscription to the
     /// topic `wanted`, or for the consumer queue `wanted`. Returns `None` if the filters allow none, or if a
     /// static topic already collects the messages.
     pub(crate) fn durable_source(&self, wanted: &Destination) -> Option<Destination> {
-        let Some(topic) = wanted.virtual_topic() else {
-            return self.is_dynamic(wanted).then(|| wanted.clone());
+        let Some(topic) = self.virtual_topic(wanted) else {
+            // The target can have virtual topics that this bridge does not know.
+            return (wanted.is_topic() && self.is_dynamic(wanted)).then(|| wanted.clone());
         };
         if self.forwards_consumer_queues(&topic) {
             self.forwards(wanted).then(|| wanted.clone())

@@ -15,9 +15,10 @@ use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
     ProviderScheme, Receipt, provider_for,
 };
+use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{
     AcknowledgeMode, Clock, ConnectionFactory, Consumer, ConsumerOptions, Destination, DestinationKind,
-    Message, SendOptions, Session,
+    DestinationPattern, Message, SendOptions, Session,
 };
 use futures_util::future::join_all;
 
@@ -382,21 +383,42 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
 
 #[tokio::test]
 async fn virtual_topic_message_reaches_each_remote_consumer_exactly_once() {
-    let (topic, queue) = ("topic://VirtualTopic.orders", "Consumer.billing.VirtualTopic.orders");
+    let names = ["topic://VirtualTopic.orders", "Consumer.billing.VirtualTopic.orders"];
+    expect_one_copy_each(names, ["Consumer.audit.>", "Consumer.*.VirtualTopic.>"], &[]).await;
+}
+
+#[tokio::test]
+async fn message_of_a_virtual_topic_with_configured_names_reaches_each_remote_consumer_exactly_once() {
+    let topics = DestinationPattern::topic("events.>").unwrap();
+    let configured = [VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false }];
+    let names = ["topic://events.orders", "Sub.billing.events.orders"];
+    expect_one_copy_each(names, ["Sub.audit.>", "Sub.*.events.>"], &configured).await;
+}
+
+async fn expect_one_copy_each(
+    [topic, queue]: [&str; 2],
+    [other_group, all_groups]: [&str; 2],
+    virtual_topics: &[VirtualTopics],
+) {
+    let config = || BrokerConfig { virtual_topics: virtual_topics.to_vec(), ..BrokerConfig::default() };
     let filters: [(&[&str], &[&str]); 6] = [
         (&[], &[]),
         (&[topic], &[]),
         (&[queue], &[]),
         (&[topic, queue], &[]),
-        (&[], &["Consumer.audit.>"]),
-        (&[], &["Consumer.*.VirtualTopic.>"]),
+        (&[], &[other_group]),
+        (&[], &[all_groups]),
     ];
     for (always, never) in filters {
-        let (a, b) = (Node::start("a").await, Node::start("b").await);
+        let (a, b) = (Node::with_config("a", config()).await, Node::with_config("b", config()).await);
         let [static_destinations, excluded_destinations] =
             [always, never].map(|names| names.iter().copied().map(destination).collect());
-        let options =
-            BridgeOptions { static_destinations, excluded_destinations, ..BridgeOptions::default() };
+        let options = BridgeOptions {
+            static_destinations,
+            excluded_destinations,
+            virtual_topics: virtual_topics.to_vec(),
+            ..BridgeOptions::default()
+        };
         let _bridge = a.bridge_to(&b, &options);
         // Existing consumers are announced in any order, so the bridge must connect first.
         a.sync_with(&b).await;

@@ -288,7 +288,9 @@ impl Machine {
             let (client_id, name) = match queue.durable_name().map(|it| self.durables.public_name(it)) {
                 Some(it) if Some(&it.client_id) == own => (None, Arc::clone(&it.name)),
                 Some(it) => (Some(Arc::clone(&it.client_id)), Arc::clone(&it.name)),
-                None if queue.destination().virtual_topic().is_some() => (None, Arc::default()),
+                None if self.destinations.config().virtual_topic(queue.destination()).is_some() => {
+                    (None, Arc::default())
+                }
                 None => continue,
             };
             let Some(mailbox) = self.mailboxes.find(queue.destination()) else {

@@ -25,7 +25,7 @@ impl Bridges {
         for config in configured(table).filter(|config| config.direction != BridgeDirection::Inbound) {
             let (local, remote) = peers(table, config)?;
             // A broker with a full store must still start, so that its consumers can empty it.
-            if let Err(error) = Bridge::prepare(local, remote, options(config)).await {
+            if let Err(error) = Bridge::prepare(local, remote, options(table, config)).await {
                 tracing::warn!(%error, "bridge `{}` cannot collect its static topics yet", config.name);
             }
         }
@@ -36,7 +36,13 @@ impl Bridges {
         let mut bridges = Vec::new();
         for config in configured(table) {
             let (local, remote) = peers(table, config)?;
-            bridges.extend(start_directions(&config.name, config, &local, &remote));
+            bridges.extend(start_directions(
+                &config.name,
+                config.direction,
+                &options(table, config),
+                &local,
+                &remote,
+            ));
         }
         Ok(Self(bridges))
     }
@@ -64,20 +70,21 @@ fn configured(table: &EmbeddedBrokerConfig) -> impl Iterator<Item = &BridgeConfi
     table.bridges.values().filter(|config| !cfg!(feature = "discovery") || !is_discovery(&config.url.value))
 }
 
-/// Starts a bridge for each direction of `config`, and pairs it with its component name.
+/// Starts a bridge for each of the `directions`, and pairs it with its component name.
 pub(super) fn start_directions(
     name: &str,
-    config: &BridgeConfig,
+    directions: BridgeDirection,
+    options: &BridgeOptions,
     local: &Peer,
     remote: &Peer,
 ) -> Vec<(String, Bridge)> {
     let mut bridges = Vec::new();
     for (is_enabled, direction, source, target) in [
-        (config.direction != BridgeDirection::Inbound, "outbound", local, remote),
-        (config.direction != BridgeDirection::Outbound, "inbound", remote, local),
+        (directions != BridgeDirection::Inbound, "outbound", local, remote),
+        (directions != BridgeDirection::Outbound, "inbound", remote, local),
     ] {
         if is_enabled {
-            let bridge = Bridge::start(source.clone(), target.clone(), options(config));
+            let bridge = Bridge::start(source.clone(), target.clone(), options.clone());
             bridges.push((format!("bridges.{name}.{direction}"), bridge));
         }
     }
@@ -111,12 +118,13 @@ fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, P
     Ok((peer(&table.name, &format!("vm://{}", table.name))?, peer(&config.name, &config.url.value)?))
 }
 
-fn options(config: &BridgeConfig) -> BridgeOptions {
+pub(super) fn options(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> BridgeOptions {
     BridgeOptions {
         destinations: config.destinations.clone(),
         excluded_destinations: config.excluded_destinations.clone(),
         static_destinations: config.static_destinations.clone(),
         max_hops: config.max_hops,
         prefetch: config.prefetch,
+        virtual_topics: table.virtual_topics.values().map(super::virtual_topics).collect(),
     }
 }

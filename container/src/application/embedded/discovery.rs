@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_bridge::{Bridge, BridgeStatus, Peer};
+use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
 use corriere_core::ConnectionFactory;
 use corriere_core::broker_url::{is_discovery, openwire_url, split_options};
 use corriere_discovery::{Announcer, Broker, Group, MAX_BROKERS, Watcher};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::acceptors::Acceptors;
-use super::bridges::{Bridges, start_directions};
+use super::bridges::{Bridges, options, start_directions};
 use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig, Location};
 use crate::observability::bridges::{BridgeTotals, DiscoveredBridges};
 
@@ -96,6 +96,7 @@ impl Discovery {
                 let watcher = Watcher::join(&group).map_err(|error| multicast_error(location, &error))?;
                 meshes.push(Mesh {
                     config: config.clone(),
+                    options: options(table, config),
                     factory,
                     watcher,
                     members: BTreeMap::new(),
@@ -211,6 +212,7 @@ struct Configured {
 /// The bridges of one `discovery:` URL.
 struct Mesh {
     config: BridgeConfig,
+    options: BridgeOptions,
     factory: ConnectionFactory,
     watcher: Watcher,
     /// The bridged brokers by name.
@@ -306,7 +308,7 @@ impl Task {
             let Ok(remote) = Peer::new(&broker.name, mesh.factory.for_broker(&broker.url)) else { continue };
             tracing::info!(url = broker.url, "discovered broker `{}`", broker.name);
             let name = format!("{}.{}", mesh.config.name, broker.name);
-            let bridges = start_directions(&name, &mesh.config, &self.local, &remote);
+            let bridges = start_directions(&name, mesh.config.direction, &mesh.options, &self.local, &remote);
             mesh.members.insert(broker.name.clone(), Member { url: broker.url.clone(), bridges });
         }
     }

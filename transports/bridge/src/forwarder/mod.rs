@@ -375,13 +375,15 @@ impl<'a> Forwarder<'a> {
         let has_queue = routed
             .map(|open| &open.route.destination)
             .chain(&self.created_queues)
-            .filter_map(Destination::virtual_topic)
+            .filter_map(|queue| self.settings.options.virtual_topic(queue))
             .any(|it| it.overlaps(topic));
         if has_queue {
+            let queues = self.settings.options.consumer_queues(topic);
+            let names: Vec<_> = queues.iter().map(Destination::name).collect();
             let conflict = format!(
                 "ActiveMQ's consumer queues can get the messages of {topic} that have a `JMSType` twice; add \
-                 `Consumer.*.{}` to `excluded_destinations`, and keep those queues out of `static_destinations`",
-                topic.name()
+                 `{}` to `excluded_destinations`, and keep those queues out of `static_destinations`",
+                names.join("`, `")
             );
             tracing::warn!("{conflict}");
             self.conflict = Some(conflict);

@@ -140,7 +140,7 @@ impl Forwarder<'_> {
 
     fn delete(&mut self, id: SubscriptionId) {
         let Some(route) = self.close(id) else { return };
-        let Some(name) = route.subscription_name(id) else { return };
+        let Some(name) = route.subscription_name(id, &self.settings.options) else { return };
         if route.kind == RouteKind::Durable {
             tracing::info!(
                 topic = %route.destination, subscription = name,
