@@ -53,6 +53,11 @@ impl Destinations {
         is_direct
     }
 
+    /// Returns whether a rule derives further destinations from the name of the physical `destination`.
+    pub(crate) fn is_mirrored(&self, destination: &Destination) -> bool {
+        self.config().forwards.iter().any(|rule| rule.from.matches(destination) && rule.is_mirror())
+    }
+
     /// Returns where `message` goes if it is sent to the physical destination `source`. Without a message, returns
     /// everywhere that some message can go.
     pub(crate) fn routes(&self, source: &Destination, message: Option<&Message>) -> Routes {

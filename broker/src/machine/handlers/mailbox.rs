@@ -501,12 +501,13 @@ impl Machine {
     }
 
     /// Returns whether `destination` is a missing topic that a connection with a mailbox need not pay for. A new virtual
-    /// topic is not free if it creates queues.
+    /// topic is not free if it creates queues, and neither is a mirrored topic.
     pub(super) fn is_transient(&self, destination: &Destination) -> bool {
         destination.kind() == DestinationKind::Topic
             && destination.is_physical()
             && self.destinations.find(destination).is_none()
             && self.destinations.group_queues(destination).is_empty()
+            && !self.destinations.is_mirrored(destination)
     }
 
     /// Creates `destination` if it is a missing topic, and makes room by removing the oldest transient topics. Devices
