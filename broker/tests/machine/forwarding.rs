@@ -67,6 +67,7 @@ fn message_follows_every_matching_rule_and_stays_in_its_source_if_none_matches()
     let received = harness.received(subscriber);
     assert_eq!(sequences(&received), [1]);
     assert_eq!(received[0].message.headers().destination, Some(named("topic://warm")));
+    assert_eq!(received[0].message.previous_destination(), Some(queue("in.a")));
     assert_eq!(harness.discards, []);
 }
 

@@ -4,8 +4,9 @@
 
 use std::sync::Arc;
 
+use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{ProviderError, Subscribe};
-use corriere_core::{DeliveryMode, Destination, DiscardReason, Message};
+use corriere_core::{DeliveryMode, Destination, DiscardReason, Message, Value};
 
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
@@ -48,10 +49,18 @@ impl Machine {
             let target = self.destinations.find_or_create(destination)?;
             return Some(self.route(message, target, sender));
         }
+        let targets = self.resolve_targets(destination, &message);
+        let message = if destination.is_physical() && targets.iter().any(|(_, header)| header != destination)
+        {
+            let (mut forwarded, source) = (Message::clone(&message), destination.to_string());
+            forwarded.properties_mut_unchecked().set_unchecked(FORWARDED_FROM, Value::String(source.into()));
+            Arc::new(forwarded)
+        } else {
+            message
+        };
         // The store needs consecutive ids. A topic's own reference is not stored, so those get their ids first,
         // followed by the durable subscriptions and then the stored queues.
-        let (stored_queues, others): (Vec<_>, Vec<_>) = self
-            .resolve_targets(destination, &message)
+        let (stored_queues, others): (Vec<_>, Vec<_>) = targets
             .into_iter()
             .partition(|(target, header)| matches!(target, Target::Queue(_)) && !header.is_temporary());
         let insert = |machine: &mut Self, (target, header)| {

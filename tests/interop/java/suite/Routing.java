@@ -113,6 +113,10 @@ final class Routing {
         Message copy = receiveNext(session.createConsumer(offline));
         assertEquals("one", text(copy), "the first text");
         assertEquals(offline, copy.getJMSDestination(), "the destination of the copy");
+        assertEquals(
+                session.createTopic(topic),
+                ((org.apache.activemq.command.ActiveMQMessage) copy).getOriginalDestination(),
+                "the original destination of the copy");
     }
 
     private static void retained(TestContext context) throws Exception {

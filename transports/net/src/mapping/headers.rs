@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use corriere_core::message::{FromValue, GROUP_SEQUENCE};
+use corriere_core::message::{FORWARDED_FROM, FromValue, GROUP_SEQUENCE};
 use corriere_core::{DeliveryMode, Message, Priority, Properties, Timestamp, Value};
 
 use super::error::{MappingError, excerpt, parse_value};
@@ -69,7 +69,7 @@ pub fn content_type(message: &Message) -> Option<&str> {
 /// HTTP and many STOMP clients ignore the case of a header name and the spaces around it.
 pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     message.properties().iter().filter(|(name, value)| {
-        !matches!(*name, "" | Properties::CONTENT_TYPE | "content-type")
+        !matches!(*name, "" | Properties::CONTENT_TYPE | "content-type" | FORWARDED_FROM)
             && !name.starts_with(AMQP_PREFIX)
             && (*name == USER_ID || !name.trim().eq_ignore_ascii_case(USER_ID))
             && !matches!(value, Value::Null | Value::Bytes(_))

@@ -415,7 +415,7 @@ impl Delivery {
         let mut message = wire::Message::for_peer(message, dialect.keeps_amqp_sections())?;
         message.redelivery_counter = redeliveries;
         message.droppable = *is_last_attempt && dialect.has_broker_redelivery();
-        message.original_destination = self.dispatch.message.original_destination().as_ref().map(Into::into);
+        message.original_destination = self.dispatch.message.previous_destination().as_ref().map(Into::into);
         if let Some(id) = &mut message.message_id {
             id.broker_sequence_id = self.sequence;
         }

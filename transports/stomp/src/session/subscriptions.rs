@@ -188,7 +188,7 @@ impl Subscriptions {
                 self.in_batch.push(id);
             }
             let ack = fmt::from_fn(|f| write!(f, "{id}-{number}"));
-            let original = dispatch.message.original_destination();
+            let original = dispatch.message.previous_destination();
             let frame = encoder
                 .frame("MESSAGE")
                 .header("subscription", &subscription.name)

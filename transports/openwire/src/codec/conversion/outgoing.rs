@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::advisory::Advisory;
-use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Properties, Timestamp, Value};
 
 use super::{AMQP_SECTIONS, ConversionError, USER_ID, advisory, body, value};
@@ -69,6 +69,8 @@ impl Message {
                 (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => self.group_sequence = *number,
                 (USER_ID, Value::String(user)) => self.user_id = Some(Arc::clone(user)),
                 (GROUP_FIRST, Value::Boolean(true)) => self.jmsx_group_first_for_consumer = true,
+                // The acceptor reports it in `original_destination`.
+                (FORWARDED_FROM, _) => {}
                 // This includes explicit zero and false values, which the dedicated fields treat as unset.
                 _ => others.push((name, value::from_core(property))),
             }
