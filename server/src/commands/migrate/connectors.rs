@@ -2,8 +2,10 @@
 
 use std::net::IpAddr;
 
+use corriere_core::DestinationPattern;
+
 use super::output::{array, check, quote};
-use super::translator::{Translator, encode, split_list};
+use super::translator::{Translator, encode, everything, split_list};
 use super::xml::Element;
 
 /// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.` prefix.
@@ -176,6 +178,7 @@ impl Translator {
     }
 
     pub(super) fn network_connectors(&mut self, broker: &Element) {
+        let mut bridges: Vec<Bridge<'_>> = Vec::new();
         for connector in broker.all("networkConnectors/networkConnector") {
             let uri = self.text(connector, "uri").unwrap_or_default();
             let peers = self.peers(connector, &uri);
@@ -191,23 +194,69 @@ impl Translator {
                     credentials = format!("{credentials}&jms.password={password}");
                 }
             }
-            let keys = self.bridge_keys(connector);
+            let (keys, is_list) = (self.bridge_keys(connector), peers.len() > 1);
             for (name, url) in peers {
-                let table = self.new_table("bridges", &name);
-                if !url.starts_with("discovery:") {
-                    self.change(connector, "uri", format!("rename `[{table}]` to the `brokerName` of {url}"));
+                // ActiveMQ ignores its own address, so that all brokers can have the same list.
+                if self.is_own_address(broker, &url) {
+                    self.note(connector, "uri", format!("{url} is left out, because it is this broker"));
+                    continue;
                 }
-                // One setting, because a bridge without its filters would forward too much.
-                self.set(
+                if is_list {
+                    let advice = "if one of these addresses is this broker's, delete its bridge, which would repeat messages";
+                    self.change(connector, "uri", advice);
+                }
+                // Two bridges would deliver a virtual topic's message twice, if one has the topics and one the queues.
+                if let Some(earlier) = bridges.iter_mut().find(|it| it.url == url) {
+                    if !earlier.keys.merge(&keys) {
+                        let advice = format!(
+                            "shares one bridge with the connector on line {}, whose settings differ; check that bridge",
+                            earlier.connector.line
+                        );
+                        self.change(connector, "", advice);
+                    }
+                    continue;
+                }
+                bridges.push(Bridge {
                     connector,
-                    &table,
-                    format!("url = {}\n{keys}", quote(&format!("{url}{credentials}"))),
-                );
+                    name,
+                    url,
+                    credentials: credentials.clone(),
+                    keys: keys.clone(),
+                });
             }
             let advice = "ActiveMQ cannot open a bridge to Corriere; replace the network connectors that point to this \
                           broker with `direction = \"both\"` here";
             self.change(connector, "", advice);
         }
+        for Bridge { connector, name, url, credentials, keys } in bridges {
+            let table = self.new_table("bridges", &name);
+            // Names only keep messages and demand from returning, which they cannot do after a single hop.
+            if keys.max_hops > 1 && !url.starts_with("discovery:") {
+                let advice =
+                    format!("if {url} has bridges of its own, rename `[{table}]` to its `brokerName`");
+                self.change(connector, "uri", advice);
+            }
+            // One setting, because a bridge without its filters would forward too much.
+            self.set(
+                connector,
+                &table,
+                format!("url = {}\n{}", quote(&format!("{url}{credentials}")), keys.render()),
+            );
+        }
+    }
+
+    /// Returns whether the file shows that `url` leads to `broker` itself.
+    fn is_own_address(&mut self, broker: &Element, url: &str) -> bool {
+        let Some((_, host, port)) = split_address(url) else { return false };
+        for connector in broker.all("transportConnectors/transportConnector") {
+            let uri = self.text(connector, "uri").unwrap_or_default();
+            let Some((_, own_host, own_port)) = split_address(&uri) else { continue };
+            let is_local = |host: &str| ["localhost", "127.0.0.1", "0.0.0.0"].contains(&host);
+            if port == own_port && (host == own_host || (is_local(host) && is_local(own_host))) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns a name and a URL for each bridge that `uri` stands for.
@@ -264,26 +313,18 @@ impl Translator {
         }
     }
 
-    fn bridge_keys(&mut self, connector: &Element) -> String {
-        let direction = if self.is_set(connector, "duplex") { "both" } else { "outbound" };
-        let mut lines = vec![format!("direction = \"{direction}\"")];
-        let dynamic = self.destinations(connector, "dynamicallyIncludedDestinations");
-        let is_filtered =
-            connector.first("dynamicallyIncludedDestinations").is_some_and(|it| !it.children.is_empty());
+    fn bridge_keys(&mut self, connector: &Element) -> BridgeKeys {
+        let mut dynamic = self.destinations(connector, "dynamicallyIncludedDestinations");
+        if connector.first("dynamicallyIncludedDestinations").is_none_or(|it| it.children.is_empty()) {
+            dynamic = everything();
+        }
         if self.is_set(connector, "staticBridge") {
-            lines.push("destinations = []".to_owned());
-        } else if is_filtered {
-            lines.push(format!("destinations = {}", array(dynamic.iter().map(ToString::to_string))));
+            dynamic.clear();
         }
-        for (list, key) in [
-            ("excludedDestinations", "excluded_destinations"),
-            ("staticallyIncludedDestinations", "static_destinations"),
-        ] {
-            let destinations = self.destinations(connector, list);
-            if !destinations.is_empty() {
-                lines.push(format!("{key} = {}", array(destinations.iter().map(ToString::to_string))));
-            }
-        }
+        let mut excluded = self.destinations(connector, "excludedDestinations");
+        // Without the patterns that cancel each other, a connector for queues can be merged with one for topics.
+        dynamic.retain(|it| !excluded.iter().any(|other| other.matches(it.as_destination())));
+        excluded.retain(|it| overlaps_any(&dynamic, it));
         // A message travels only as far as both it and the demand for it may. -1 means no limit.
         let both = self.number(connector, "networkTTL").unwrap_or(1);
         let [messages, consumers] =
@@ -292,18 +333,86 @@ impl Translator {
         if !(1..=16).contains(&hops) {
             self.change(connector, "networkTTL", "`max_hops` is limited to the range from 1 to 16");
         }
-        lines.push(format!("max_hops = {}", hops.clamp(1, 16)));
-        lines.push(format!(
-            "prefetch = {}",
-            self.positive(connector, "prefetchSize").unwrap_or(1000).min(10_000)
-        ));
         if !self.is_set(connector, "decreaseNetworkConsumerPriority") {
             let advice =
                 "local consumers always come first, and the bridge takes what exceeds their prefetch";
             self.change(connector, "decreaseNetworkConsumerPriority", advice);
         }
+        BridgeKeys {
+            is_duplex: self.is_set(connector, "duplex"),
+            dynamic,
+            excluded,
+            always: self.destinations(connector, "staticallyIncludedDestinations"),
+            max_hops: hops.clamp(1, 16),
+            prefetch: self.positive(connector, "prefetchSize").unwrap_or(1000).min(10_000),
+        }
+    }
+}
+
+struct Bridge<'a> {
+    connector: &'a Element,
+    name: String,
+    url: String,
+    /// The query of the URL.
+    credentials: String,
+    keys: BridgeKeys,
+}
+
+#[derive(Clone)]
+struct BridgeKeys {
+    is_duplex: bool,
+    dynamic: Vec<DestinationPattern>,
+    excluded: Vec<DestinationPattern>,
+    always: Vec<DestinationPattern>,
+    max_hops: i64,
+    prefetch: u64,
+}
+
+impl BridgeKeys {
+    /// Adds the destinations of another connector to the same broker. Returns whether one bridge does what both did.
+    fn merge(&mut self, other: &Self) -> bool {
+        let restricts = |a: &Self, b: &Self| {
+            a.excluded.iter().any(|it| !b.excluded.contains(it) && overlaps_any(&b.dynamic, it))
+        };
+        let is_exact = (self.is_duplex, self.max_hops) == (other.is_duplex, other.max_hops)
+            && !restricts(self, other)
+            && !restricts(other, self);
+        self.is_duplex |= other.is_duplex;
+        self.max_hops = self.max_hops.max(other.max_hops);
+        for (own, added) in [
+            (&mut self.dynamic, &other.dynamic),
+            (&mut self.excluded, &other.excluded),
+            (&mut self.always, &other.always),
+        ] {
+            for pattern in added {
+                if !own.contains(pattern) {
+                    own.push(pattern.clone());
+                }
+            }
+        }
+        is_exact
+    }
+
+    fn render(&self) -> String {
+        let names = |patterns: &[DestinationPattern]| array(patterns.iter().map(ToString::to_string));
+        let mut lines = vec![format!("direction = \"{}\"", if self.is_duplex { "both" } else { "outbound" })];
+        if !everything().iter().all(|it| self.dynamic.contains(it)) {
+            lines.push(format!("destinations = {}", names(&self.dynamic)));
+        }
+        for (key, patterns) in
+            [("excluded_destinations", &self.excluded), ("static_destinations", &self.always)]
+        {
+            if !patterns.is_empty() {
+                lines.push(format!("{key} = {}", names(patterns)));
+            }
+        }
+        lines.push(format!("max_hops = {}\nprefetch = {}", self.max_hops, self.prefetch));
         lines.join("\n")
     }
+}
+
+fn overlaps_any(patterns: &[DestinationPattern], other: &DestinationPattern) -> bool {
+    patterns.iter().any(|it| it.overlaps(other.as_destination()))
 }
 
 /// Splits a URL into its address and its options.

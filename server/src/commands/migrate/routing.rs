@@ -1,12 +1,12 @@
 //! Declared and virtual destinations.
 
 use corriere_core::DestinationPattern;
+use corriere_core::virtual_topics::DEFAULT_PREFIX;
 
 use super::output::{array, quote};
 use super::translator::Translator;
 use super::xml::Element;
 
-const DEFAULT_PREFIX: &str = "Consumer.*.";
 const DEFAULT_TOPICS: &str = "VirtualTopic.>";
 
 pub(super) struct VirtualTopics {

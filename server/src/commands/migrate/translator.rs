@@ -260,24 +260,6 @@ pub(super) fn intersection(a: &DestinationPattern, b: &DestinationPattern) -> Op
     if a.kind() != b.kind() {
         return None;
     }
-    let (mut left, mut right) = (a.name().split('.'), b.name().split('.'));
-    let mut segments = Vec::new();
-    loop {
-        match (left.next(), right.next()) {
-            (None, None) => break,
-            (Some(">"), next) => {
-                segments.extend(next.into_iter().chain(right));
-                break;
-            }
-            (next, Some(">")) => {
-                segments.extend(next.into_iter().chain(left));
-                break;
-            }
-            (Some("*"), Some(segment)) | (Some(segment), Some("*")) => segments.push(segment),
-            (Some(one), Some(other)) if one == other => segments.push(one),
-            _ => return None,
-        }
-    }
-    let name = segments.join(".");
+    let name = corriere_core::virtual_topics::intersection(a.name(), b.name())?;
     if a.is_topic() { DestinationPattern::topic(&name).ok() } else { DestinationPattern::queue(&name).ok() }
 }

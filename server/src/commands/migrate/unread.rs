@@ -168,13 +168,18 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
     ),
     (
         "virtualTopic compositeQueue compositeTopic mirroredQueue",
-        "concurrentSend transactedSend copyMessage local=false dropOnResourceLimit=false setOriginalDestination=false",
+        "concurrentSend transactedSend copyMessage local=false dropOnResourceLimit=false setOriginalDestination=true",
         Harmless,
     ),
     (
         "virtualTopic",
         "dropOnResourceLimit",
         Change("a full queue blocks the send; give it `full_policy = \"drop_oldest\"`"),
+    ),
+    (
+        "virtualTopic",
+        "setOriginalDestination",
+        Change("a copy has its queue as `JMSDestination`, and the topic as its original destination"),
     ),
     ("virtualSelectorCacheBrokerPlugin", "persistFile persistInterval", Harmless),
     (

@@ -34,6 +34,11 @@ impl Translator {
         if simple.is_empty() && jaas.is_empty() {
             return None;
         }
+        if let [_, second, ..] = [simple.as_slice(), jaas.as_slice()].concat()[..] {
+            let advice = "ActiveMQ asks only one authentication plugin, but the users of all can log in now; remove \
+                          the others with `corriere user remove`";
+            self.change(second, "", advice);
+        }
         let mut accounts = Vec::new();
         for source in simple.into_iter().flat_map(|plugin| plugin.all("users/authenticationUser")) {
             let name = self.text(source, "username").unwrap_or_default();

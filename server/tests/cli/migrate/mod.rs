@@ -161,8 +161,8 @@ fn passwords_go_to_private_files_that_are_not_replaced_silently() {
     migration.assert_changes(&[
         "2 <simpleAuthenticationPlugin> anonymousAccessAllowed: anonymous access stays off",
         "4 <authenticationUser> password: `bob` cannot log in",
-        "7 <networkConnector> uri: rename",
         "7 <networkConnector>: ActiveMQ cannot open a bridge",
+        "7 <networkConnector> uri: if failover:",
     ]);
     migration.assert_has(
         "url = \"failover:(tcp://127.0.0.1:1,tcp://127.0.0.1:2)?jms.userName=ada&jms.password=${file:",
@@ -209,6 +209,8 @@ fn tls_addresses_keep_their_client_authentication() {
     let xml = r#"<broker><transportConnectors>
         <transportConnector uri="ssl://localhost:1?transport.needClientAuth=true"/>
         <transportConnector uri="stomp+nio+ssl://localhost:2"/>
+        <transportConnector uri="mqtt+ssl://localhost:3"/>
+        <transportConnector uri="mqtt+nio+ssl://localhost:4"/>
         </transportConnectors></broker>"#;
     fs::write(directory.path().join("activemq.xml"), xml).unwrap();
     fs::write(
@@ -221,7 +223,9 @@ fn tls_addresses_keep_their_client_authentication() {
     fs::write(directory.path().join("client-ca.pem"), identity.cert.pem()).unwrap();
     let migration = Migration::run(directory.path(), "activemq.xml");
     migration.assert_has("ssl://localhost:1?needClientAuth=true");
-    migration.assert_has("stomp+nio+ssl://localhost:2?needClientAuth=false");
+    for address in ["stomp+nio+ssl://localhost:2", "mqtt+ssl://localhost:3", "mqtt+nio+ssl://localhost:4"] {
+        migration.assert_has(&format!("{address}?needClientAuth=false"));
+    }
     migration.assert_changes(&[]);
 }
 
@@ -265,6 +269,67 @@ fn differences_in_routing_and_rights_are_reported() {
         "9 <authorizationEntry>: `admins` can create `queue://c`",
     ]);
     migration.assert_has("write = [\"activemq-admins\"]");
+}
+
+#[test]
+fn stock_connectors_are_all_translated() {
+    let options = "?maximumConnections=1000&wireFormat.maxFrameSize=104857600";
+    let stock = [("tcp", 61616), ("amqp", 5672), ("stomp", 61613), ("mqtt", 1883), ("ws", 61614)];
+    let urls = stock.map(|(scheme, port)| format!("{scheme}://0.0.0.0:{port}{options}"));
+    let connectors =
+        urls.each_ref().map(|url| format!("<transportConnector uri='{}'/>", url.replace('&', "&amp;")));
+    let (_directory, migration) = migrate(&format!(
+        "<broker><transportConnectors>{}</transportConnectors></broker>",
+        connectors.join("\n")
+    ));
+    for url in urls {
+        migration.assert_has(&format!("\"{}\",", url.replace("0.0.0.0", "127.0.0.1")));
+    }
+    migration.assert_changes(&[
+        "1 <transportConnector> uri: listens on 127.0.0.1",
+        "2 <transportConnector> uri: listens on 127.0.0.1",
+        "3 <transportConnector> uri: listens on 127.0.0.1",
+        "4 <transportConnector> uri: listens on 127.0.0.1",
+        "5 <transportConnector> uri: browsers are refused",
+        "5 <transportConnector> uri: listens on 127.0.0.1",
+    ]);
+}
+
+#[test]
+fn mqtt_is_served_on_its_own_port_and_detected_on_an_automatic_one() {
+    let (_directory, migration) = migrate(
+        r#"<broker><transportConnectors>
+        <transportConnector uri="mqtt+nio://localhost:1"/><transportConnector uri="auto+nio://localhost:2"/>
+        </transportConnectors></broker>"#,
+    );
+    migration.assert_has("\"mqtt+nio://localhost:1\",");
+    migration.assert_has("\"auto+nio://localhost:2?auto.protocols=openwire,stomp,amqp,mqtt\",");
+    migration.assert_changes(&[]);
+}
+
+#[test]
+fn static_connectors_to_one_broker_become_one_bridge_that_needs_no_editing() {
+    let (_directory, migration) = migrate(
+        r#"<broker><networkConnectors>
+          <networkConnector uri="static:(tcp://127.0.0.1:2)" decreaseNetworkConsumerPriority="true">
+            <excludedDestinations><topic physicalName=">"/><queue physicalName="local.>"/></excludedDestinations>
+          </networkConnector>
+          <networkConnector uri="static:(tcp://localhost:1,tcp://127.0.0.1:2)" decreaseNetworkConsumerPriority="true">
+            <excludedDestinations><queue physicalName=">"/></excludedDestinations>
+          </networkConnector></networkConnectors>
+          <transportConnectors><transportConnector uri="tcp://127.0.0.1:1"/></transportConnectors>
+        </broker>"#,
+    );
+    migration.assert_has(
+        "[broker.bridges.127_0_0_1-2]\nurl = \"tcp://127.0.0.1:2\"\ndirection = \"outbound\"\n\
+         excluded_destinations = [\"queue://local.>\"]\nmax_hops = 1\n",
+    );
+    assert_eq!(migration.settings.matches("[broker.bridges.").count(), 1, "{}", migration.settings);
+    migration.assert_changes(&[
+        "2 <networkConnector>: ActiveMQ cannot open a bridge",
+        "5 <networkConnector> uri: if one of these addresses",
+        "5 <networkConnector>: ActiveMQ cannot open a bridge",
+    ]);
 }
 
 #[test]
