@@ -65,7 +65,7 @@ impl Supervisor {
                     self.sink.deliver(batch);
                 }
                 Some(Input::Event(Event::BrokersListed { urls })) => {
-                    self.connector.learn(&inbox.broker, &urls)
+                    self.connector.learn(&inbox.broker, &urls);
                 }
                 Some(Input::Event(event)) => {
                     self.state.lock().on_event(&event);

@@ -181,13 +181,13 @@ async fn startup_fails_if_a_converter_is_misconfigured() {
             "[beans.d]\ntype = \"dictionary\"\nmark = \"\"\n[templates.t]\nmessage_converter = \"d\"\n",
             "`templates.t.message_converter` (config.toml:7:21): unknown message converter `d`; \
              available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shouting`, `text`, `upper`, `xml`",
+             `object`, `shouting`, `soap`, `soap12`, `text`, `upper`, `xml`",
         ),
         (
             "[message_converters.c]\ntype = \"dictionary\"\n",
             "`message_converters.c.type` (config.toml:4:8): unknown message converter type \
              `dictionary`; available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shouting`, `text`, `upper`, `xml`",
+             `object`, `shouting`, `soap`, `soap12`, `text`, `upper`, `xml`",
         ),
     ];
     for (text, expected) in cases {

@@ -166,13 +166,13 @@ fn references_to_undefined_components_are_rejected() {
         check_errors(&format!("{BASE}[message_converters.mine]\ntype = \"jsn\"")),
         ["`message_converters.mine.type` (config.toml:4:8): unknown message converter type `jsn` \
              (did you mean `json`?); available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shop`, `text`, `xml`"]
+             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"]
     );
     assert_eq!(
         check_errors(&format!("{BASE}[templates.t]\nmessage_converter = \"yaml\"")),
         ["`templates.t.message_converter` (config.toml:4:21): unknown message converter `yaml`; \
              available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
-             `object`, `shop`, `text`, `xml`"]
+             `object`, `shop`, `soap`, `soap12`, `text`, `xml`"]
     );
     assert_eq!(
         check_errors(&format!("{BASE}[listeners.on_order]\ncontainer = \"slow\"")),

@@ -43,7 +43,7 @@ impl Request {
             }
             (Self::Iq { envelope, payload: Ok(payload) }, _) => encoder.result(&envelope, &payload),
             (Self::Iq { envelope, payload: Err(rejection) }, _) => {
-                encoder.reject("iq", &envelope, &rejection)
+                encoder.reject("iq", &envelope, &rejection);
             }
         }
         Ok(())

@@ -160,9 +160,8 @@ impl Machine {
     /// may be using.
     pub(super) fn transactions_at_destination_limit(&mut self) -> Vec<TransactionKey> {
         let shortage = self.admission.shortage();
-        let sends =
-            shortage.sends.iter().filter(|(_, limit, _)| matches!(limit, Limit::DestinationMemory(_)));
-        let numbers: Vec<u64> = sends.map(|(number, ..)| *number).collect();
+        let sends = shortage.sends.iter().filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
+        let numbers: Vec<u64> = sends.map(|(number, _)| *number).collect();
         let waiters = self.admission.memory_waiters();
         numbers.into_iter().filter_map(|number| waiters.get(number)?.0.transaction()).collect()
     }

@@ -106,7 +106,7 @@ impl Link {
             Content::Replay { first, last } if last == self.cookie => self.on_answer(first, now),
             // The client also uses this command to name its own unanswered requests. Probes find every loss.
             Content::Replay { .. } | Content::Command(_) | Content::Fragment { .. } => {
-                self.has_new_input = true
+                self.has_new_input = true;
             }
         }
         if !self.is_confirmed || self.phase != Phase::Open {

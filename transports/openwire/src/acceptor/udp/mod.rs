@@ -157,7 +157,7 @@ impl DatagramLink for Peer {
         let discarded_bytes = link.held_input_bytes() + input.map_or(0, |rest| rest.len());
         match &link.error {
             Some(error) => {
-                tracing::warn!(peer = %self.address, discarded_bytes, "closed connection: {error}")
+                tracing::warn!(peer = %self.address, discarded_bytes, "closed connection: {error}");
             }
             None if discarded_bytes > 0 && link.is_authenticated => {
                 tracing::warn!(peer = %self.address, discarded_bytes, "UDP connection closed with unread input");
