@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+mod amqp_encoding;
 #[path = "acceptors/clients.rs"]
 #[allow(dead_code, reason = "shared with the `acceptors` tests")]
 mod clients;

@@ -5,5 +5,9 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod acceptors;
+#[cfg(target_os = "linux")]
+mod amqp_encoding;
 mod mqtt;
 mod openwire;
+#[cfg(target_os = "linux")]
+mod soak;

@@ -147,5 +147,8 @@ mod activemq_migration {}
 #[doc = include_str!("../../docs/guide/activemq-features.md")]
 mod activemq_features {}
 
+#[doc = include_str!("../../docs/guide/how-corriere-is-tested.md")]
+mod how_corriere_is_tested {}
+
 #[doc = include_str!("../../docs/guide/tuning.md")]
 mod tuning {}

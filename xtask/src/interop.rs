@@ -85,7 +85,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
-    // The chaos tests are short here. `cargo xtask soak` runs them for longer.
+    // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
     run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     dist::test(workspace)?;

@@ -1,4 +1,4 @@
-//! `cargo xtask soak`: long runs of the randomized and chaos tests.
+//! `cargo xtask soak`: long runs of the randomized and chaos tests, and the mixed soak.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Instant;
@@ -11,6 +11,8 @@ use crate::workspace::Workspace;
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
+const SERVER_VAR: &str = "CORRIERE_SOAK_SERVER";
+const OUTPUT_VAR: &str = "CORRIERE_SOAK_OUTPUT";
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 /// Number of chaos scenarios. Each runs for the time set in [`CHAOS_SECONDS_VAR`].
 const CHAOS_SCENARIOS: u64 = 2;
@@ -32,11 +34,22 @@ pub(crate) struct Options {
     /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip both tests.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
+    /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
+    /// `CORRIERE_SOAK_SERVER` names a server that is already built, and `CORRIERE_SOAK_OUTPUT` the directory for
+    /// the charts.
+    #[arg(long, default_value_t = 60)]
+    mixed_minutes: u64,
+    /// Run only the mixed soak.
+    #[arg(long)]
+    only_mixed: bool,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options { minutes, chaos_minutes, seed, cases, cluster_faults } = *options;
+    let Options { minutes, chaos_minutes, seed, cases, cluster_faults, mixed_minutes, only_mixed } = *options;
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
+    if only_mixed {
+        return run_mixed(workspace, mixed_minutes, first_seed);
+    }
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
     let chaos = workspace.test_group("chaos")?;
@@ -56,8 +69,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         };
         let reproduce = || {
             format!(
-                "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --cluster-faults 0 --seed {seed} \
-                 --cases {cases}"
+                "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --cluster-faults 0 --mixed-minutes 0 \
+                 --seed {seed} --cases {cases}"
             )
         };
         tests(cases).arg("--lib").run().with_context(reproduce)?;
@@ -95,7 +108,31 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                 .run()?;
         }
     }
-    Ok(())
+    run_mixed(workspace, mixed_minutes, first_seed)
+}
+
+fn run_mixed(workspace: &Workspace, minutes: u64, seed: u64) -> Result<()> {
+    if minutes == 0 {
+        return Ok(());
+    }
+    eprintln!("\n==> mixed soak, {minutes} minutes, seed {seed}");
+    interop::install_java_client(&workspace.shell)?;
+    let target = workspace.metadata.target_directory.as_std_path();
+    // The test runs in another directory, so it needs absolute paths.
+    let server = match std::env::var_os(SERVER_VAR) {
+        Some(path) => std::path::absolute(path)?,
+        None => {
+            workspace.cargo("build --release -p corriere-server").run()?;
+            target.join("release/corriere")
+        }
+    };
+    let output = match std::env::var_os(OUTPUT_VAR) {
+        Some(path) => std::path::absolute(path)?,
+        None => target.join("soak"),
+    };
+    let test = workspace.cargo_test().args(["--test=protocols", "--", "--ignored", "--nocapture", "soak::"]);
+    let test = test.env(SERVER_VAR, server).env(OUTPUT_VAR, output).env(SEED_VAR, seed.to_string());
+    Ok(test.env("CORRIERE_SOAK_SECONDS", minutes.saturating_mul(60).to_string()).run()?)
 }
 
 /// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any round can be

@@ -1,6 +1,7 @@
 //! Minimal STOMP and HTTP clients that share no code with the acceptors.
 
 use std::collections::VecDeque;
+use std::io;
 
 use corriere_net::Stream;
 use corriere_tests::client_helpers::or_timeout;
@@ -78,28 +79,35 @@ impl Peer {
         self.stream.flush().await.unwrap();
     }
 
-    async fn line(&mut self) -> String {
+    async fn line(&mut self) -> io::Result<String> {
         let mut line = String::new();
-        assert!(or_timeout(self.stream.read_line(&mut line)).await.unwrap() > 0, "the connection was closed");
-        line.trim_end_matches(['\r', '\n']).to_owned()
+        self.stream.read_line(&mut line).await?;
+        if !line.ends_with('\n') {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));
+        }
+        Ok(line.trim_end_matches(['\r', '\n']).to_owned())
     }
 
     /// Reads a STOMP frame or an HTTP response.
     pub(crate) async fn read(&mut self) -> Frame {
+        or_timeout(self.try_read()).await.unwrap()
+    }
+
+    async fn try_read(&mut self) -> io::Result<Frame> {
         let mut frame = Frame::default();
         while frame.first_line.is_empty() {
-            frame.first_line = self.line().await;
+            frame.first_line = self.line().await?;
         }
-        while let Some((name, value)) = self.line().await.split_once(':') {
+        while let Some((name, value)) = self.line().await?.split_once(':') {
             frame.headers.push((name.to_owned(), value.to_owned()));
         }
         frame.body = vec![0; frame.get("content-length").map_or(0, |length| length.parse().unwrap())];
-        or_timeout(self.stream.read_exact(&mut frame.body)).await.unwrap();
+        self.stream.read_exact(&mut frame.body).await?;
         if !frame.first_line.starts_with("HTTP") {
-            or_timeout(self.stream.read_until(0, &mut frame.body)).await.unwrap();
+            self.stream.read_until(0, &mut frame.body).await?;
             frame.body.pop();
         }
-        frame
+        Ok(frame)
     }
 
     /// Reads until the broker closes the connection, and returns the text received.
@@ -155,9 +163,16 @@ impl Peer {
 
     /// Sends an HTTP request. `line` consists of the method and the path.
     pub(crate) async fn http(&mut self, line: &str, headers: &[&str], body: &str) -> Frame {
+        or_timeout(self.try_http(line, headers, body)).await.unwrap()
+    }
+
+    /// Like [`Peer::http`], for a broker that may be killed.
+    pub(crate) async fn try_http(&mut self, line: &str, headers: &[&str], body: &str) -> io::Result<Frame> {
         let (headers, length) = ([headers, &["host: localhost"]].concat().join("\r\n"), body.len());
-        self.write(format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}")).await;
-        self.read().await
+        let request = format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
+        self.stream.write_all(request.as_bytes()).await?;
+        self.stream.flush().await?;
+        self.try_read().await
     }
 
     /// Requests an upgrade to WebSocket with one additional header.

@@ -1,7 +1,7 @@
 //! Tests of the STOMP, WebSocket, REST, XMPP and `auto://` acceptors, with clients that write raw bytes.
 
 mod ajax;
-mod clients;
+pub(crate) mod clients;
 mod fuzzing;
 mod listening;
 mod login;
@@ -11,4 +11,4 @@ mod server;
 mod stomp;
 mod websocket;
 mod wsn;
-mod xmpp;
+pub(crate) mod xmpp;

@@ -14,11 +14,11 @@ use corriere_tests::client_helpers::{next, or_timeout, send_text, text, wait_unt
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-const HEADER: &str = "<stream:stream xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' \
+pub(crate) const HEADER: &str = "<stream:stream xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' \
                       to='shop' version='1.0'>";
 const STARTTLS: &str = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
-const PING: &str = "<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>";
-const PONG: &str = "<iq type='result' id='p'></iq>";
+pub(crate) const PING: &str = "<iq type='get' id='p'><ping xmlns='urn:xmpp:ping'/></iq>";
+pub(crate) const PONG: &str = "<iq type='result' id='p'></iq>";
 const END: &str = "</stream:stream>";
 
 async fn start(name: &str, keys: &str) -> Application {
@@ -40,11 +40,11 @@ fn auth(user: &str, password: &str) -> String {
     format!("<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{credentials}</auth>")
 }
 
-fn join(room: &str) -> String {
+pub(crate) fn join(room: &str) -> String {
     format!("<presence to='{room}@shop/boss'><x xmlns='http://jabber.org/protocol/muc'/></presence>")
 }
 
-fn message(to: &str, body: &str) -> String {
+pub(crate) fn message(to: &str, body: &str) -> String {
     format!("<message type='groupchat' id='m' to='{to}'><body>{body}</body></message>")
 }
 

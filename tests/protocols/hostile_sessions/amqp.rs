@@ -4,59 +4,15 @@ use std::collections::HashMap;
 
 use super::attacks::{Action, Place, TRICKLE_BYTES};
 use super::{Identity, PASSWORD, Protocol};
+use crate::amqp_encoding::{
+    Encoded, binary, boolean, composite, compound, described, frame, null, string, symbol, uint,
+};
 
 /// The credit of a new link. A client that ignores `flow` frames needs another link after that many messages.
 const INITIAL_CREDIT: u32 = 8;
 
-type Encoded = Vec<u8>;
-
-fn null() -> Encoded {
-    vec![0x40]
-}
-
-fn boolean(value: bool) -> Encoded {
-    vec![if value { 0x41 } else { 0x42 }]
-}
-
-fn uint(value: u32) -> Encoded {
-    [&[0x70][..], &value.to_be_bytes()].concat()
-}
-
-fn sized(code: u8, content: &[u8]) -> Encoded {
-    [&[code][..], &(content.len() as u32).to_be_bytes(), content].concat()
-}
-
-fn binary(value: &[u8]) -> Encoded {
-    sized(0xb0, value)
-}
-
-fn string(value: &str) -> Encoded {
-    sized(0xb1, value.as_bytes())
-}
-
-fn symbol(value: &str) -> Encoded {
-    sized(0xb3, value.as_bytes())
-}
-
-fn compound(code: u8, count: usize, items: &[u8]) -> Encoded {
-    sized(code, &[&(count as u32).to_be_bytes()[..], items].concat())
-}
-
 fn map(items: &[Encoded]) -> Encoded {
     compound(0xd1, items.len(), &items.concat())
-}
-
-fn described(descriptor: u8, value: &[u8]) -> Encoded {
-    [&[0, 0x53, descriptor][..], value].concat()
-}
-
-fn composite(descriptor: u8, fields: &[Encoded]) -> Encoded {
-    described(descriptor, &compound(0xd0, fields.len(), &fields.concat()))
-}
-
-/// Builds a frame. `kind` is 0 for AMQP and 1 for SASL.
-fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    [&(body.len() as u32 + 8).to_be_bytes()[..], &[2, kind, 0, 0], body].concat()
 }
 
 /// Returns the fields with which a source and a target both start, and their capabilities. A temporary destination

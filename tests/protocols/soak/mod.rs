@@ -1,0 +1,187 @@
+//! The mixed soak: a light load over every protocol against the `corriere` program, with users and TLS.
+//!
+//! Each [lane](lanes) has one producer and one consumer, and a [ledger] that checks them while they run. The broker
+//! is killed with SIGKILL several times, and then left alone so that [`samples`] can show a leak. A violation is
+//! printed at once, and fails the test only at the end.
+//!
+//! | Variable | Meaning | Default |
+//! | --- | --- | --- |
+//! | `CORRIERE_SOAK_SECONDS` | The length of the run | 15 |
+//! | `CORRIERE_SOAK_SERVER` | The `corriere` program | The one that `cargo test --workspace` has built |
+//! | `CORRIERE_SOAK_OUTPUT` | The directory for the samples, charts and logs, and for the broker's data | `target/tmp/soak` |
+//! | `CORRIERE_SEED` | The seed for the clients' choices | 1 |
+
+mod amqp;
+mod http;
+mod lanes;
+mod ledger;
+mod mqtt;
+mod openwire;
+mod relays;
+mod samples;
+mod server;
+mod stomp;
+mod xmpp;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{env, fs};
+
+use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::random::{Random, env_u64};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use lanes::{LANES, Role};
+use ledger::Ledger;
+use samples::Samples;
+use server::{Endpoints, Server};
+
+/// How long anything may take. This is the only limit on time, so that the test can share a busy machine.
+const STALL_LIMIT: Duration = Duration::from_secs(300);
+/// The share of the run that has kills. The last broker can warm up before the final third is measured.
+const SHARE_WITH_KILLS: f64 = 0.55;
+/// The run has one kill for each such period, and at least one.
+const SECONDS_PER_KILL: u64 = 300;
+const MAXIMUM_PRINTED_VIOLATIONS: u64 = 1_000;
+
+/// The state that all clients share.
+struct Run {
+    start: Instant,
+    length: Duration,
+    endpoints: Endpoints,
+    /// Incremented before each kill and after each start, so it is odd while the broker is down.
+    epoch: AtomicU64,
+    /// The ledger of each of [`LANES`].
+    ledgers: Vec<Mutex<Ledger>>,
+    violations: AtomicU64,
+}
+
+impl Run {
+    fn log(&self, text: &str) {
+        let seconds = self.start.elapsed().as_secs();
+        println!("[{:02}:{:02}] {text}", seconds / 60, seconds % 60);
+    }
+
+    fn violation(&self, text: &str) {
+        if self.violations.fetch_add(1, Ordering::SeqCst) < MAXIMUM_PRINTED_VIOLATIONS {
+            self.log(&format!("VIOLATION: {text}"));
+        }
+    }
+
+    fn sum(&self, count: fn(&Ledger) -> u64) -> u64 {
+        self.ledgers.iter().map(|ledger| count(&ledger.lock().unwrap())).sum()
+    }
+
+    /// Reports the messages that have been missing for `limit`.
+    fn audit(&self, limit: Duration) {
+        for (lane, ledger) in LANES.iter().zip(&self.ledgers) {
+            for violation in ledger.lock().unwrap().audit(Instant::now(), limit) {
+                self.violation(&format!("{}: {violation}", lane.name));
+            }
+        }
+    }
+
+    /// Waits until `condition` holds for every lane, and reports the lanes for which it never does.
+    async fn wait_for_lanes(&self, description: &str, condition: fn(&Ledger) -> bool) {
+        let is_met = |ledger: &Mutex<Ledger>| condition(&ledger.lock().unwrap());
+        let start = Instant::now();
+        while !self.ledgers.iter().all(is_met) && start.elapsed() < STALL_LIMIT {
+            sleep(Duration::from_millis(100)).await;
+        }
+        for (lane, ledger) in LANES.iter().zip(&self.ledgers) {
+            if !is_met(ledger) {
+                self.violation(&format!("{}: timed out waiting for {description}", lane.name));
+            }
+        }
+    }
+
+    async fn restart(&self, server: &mut Server) {
+        self.epoch.fetch_add(1, Ordering::SeqCst);
+        let start = Instant::now();
+        server.restart().await;
+        for ledger in &self.ledgers {
+            ledger.lock().unwrap().note_restart();
+        }
+        self.epoch.fetch_add(1, Ordering::SeqCst);
+        self.log(&format!("killed the broker, which was back after {:.1?}", start.elapsed()));
+    }
+}
+
+fn output_directory() -> PathBuf {
+    let default = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("soak");
+    let output = env::var_os("CORRIERE_SOAK_OUTPUT").map_or(default, PathBuf::from);
+    fs::create_dir_all(&output).unwrap();
+    output.canonicalize().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Java and the server; run `cargo xtask soak --only-mixed`"]
+async fn mixed_load_loses_nothing_and_leaks_nothing() {
+    let length = Duration::from_secs(env_u64("CORRIERE_SOAK_SECONDS").unwrap_or(15));
+    let (seed, output) = (env_u64("CORRIERE_SEED").unwrap_or(1), output_directory());
+    println!("running for {length:?} with CORRIERE_SEED={seed}, writing to {}", output.display());
+    let endpoints = Endpoints::choose();
+    let mut server = Server::start(&output, &endpoints).await;
+    let _java = relays::start_java(&output, &endpoints);
+    let application = relays::start_saga(server.scratch_directory(), &endpoints).await;
+    let run = Arc::new(Run {
+        start: Instant::now(),
+        length,
+        endpoints,
+        epoch: AtomicU64::new(0),
+        ledgers: LANES.iter().map(|lane| Mutex::new(Ledger::new(lane.name, lane.parts()))).collect(),
+        violations: AtomicU64::new(0),
+    });
+    let (mut producers, mut consumers, mut random) = (JoinSet::new(), JoinSet::new(), Random::new(seed));
+    for index in 0..LANES.len() {
+        producers.spawn(lanes::run_client(run.clone(), index, Role::Producer, random.fork()));
+        consumers.spawn(lanes::run_client(run.clone(), index, Role::Consumer, random.fork()));
+    }
+    run.wait_for_lanes("the first message", Ledger::has_progressed).await;
+
+    let samples = supervise(&run, &mut server, Samples::create(&output)).await;
+
+    run.wait_for_lanes("a message that was sent after the last kill", Ledger::has_progressed).await;
+    producers.shutdown().await;
+    run.wait_for_lanes("the last messages", |ledger| ledger.missing() == 0).await;
+    consumers.shutdown().await;
+    run.audit(Duration::ZERO);
+    for (lane, ledger) in LANES.iter().zip(&run.ledgers) {
+        run.log(&format!("{}: {:?}", lane.name, ledger.lock().unwrap().counts));
+    }
+    samples.check_growth(&run);
+    samples.draw(&output).unwrap();
+    or_timeout(application.stop()).await;
+    let violations = run.violations.load(Ordering::SeqCst);
+    assert_eq!(violations, 0, "see the violations above, and the logs and data in {}", output.display());
+    server.remove();
+}
+
+/// Kills the broker, audits the ledgers and takes samples for the length of the run.
+async fn supervise(run: &Run, server: &mut Server, mut samples: Samples) -> Samples {
+    let planned_kills = (run.length.as_secs() / SECONDS_PER_KILL).max(1) as u32;
+    let kill_interval = run.length.mul_f64(SHARE_WITH_KILLS) / planned_kills;
+    let (start, mut kills, mut minutes) = (Instant::now(), 0, 0);
+    while start.elapsed() < run.length || kills < planned_kills {
+        sleep(Duration::from_secs(1)).await;
+        if let Some(status) = server.exit_status() {
+            run.violation(&format!("the broker exited by itself with {status}"));
+            run.restart(server).await;
+        } else if kills < planned_kills && start.elapsed() >= kill_interval * (kills + 1) {
+            kills += 1;
+            samples.note_kill(start.elapsed());
+            run.restart(server).await;
+        }
+        run.audit(STALL_LIMIT);
+        samples.take(start.elapsed(), run, server);
+        if start.elapsed().as_secs() / 60 > minutes {
+            minutes = start.elapsed().as_secs() / 60;
+            let violations = run.violations.load(Ordering::SeqCst);
+            run.log(&format!("{}, kills {kills}, violations {violations}", samples.describe_latest()));
+        }
+    }
+    samples
+}
