@@ -18,6 +18,8 @@ const MAX_REASON_BYTES: usize = 512;
 const CONNECT: u8 = 0x10;
 const PUBLISH: u8 = 0x30;
 const QOS_BITS: u8 = 0x06;
+const CLEAN_START: u8 = 0x02;
+const HAS_WILL: u8 = 0x04;
 
 #[derive(Debug)]
 pub(crate) struct Codec {
@@ -61,6 +63,8 @@ impl Codec {
             self.version = Some(VersionCodec.decode(input)?.ok_or_else(truncated)?);
         }
         let packet = if self.is_v5() {
+            // The library reports a packet that is malformed.
+            let _ = normalize(input);
             v5::Codec::default().decode(input)?.ok_or_else(truncated)?.0
         } else {
             upgrade(v3::Codec::default().decode(input)?.ok_or_else(truncated)?.0)?
@@ -159,6 +163,69 @@ fn variable_length(bytes: &[u8]) -> Result<Option<(usize, &[u8])>> {
     Err(Error::new(Code::MalformedPacket, "a length has more than four bytes"))
 }
 
+/// Rewrites the values in the first packet of `input` that MQTT 5 allows and the library rejects.
+fn normalize(input: &mut [u8]) -> Option<()> {
+    let (&mut first, rest) = input.split_first_mut()?;
+    let (body, _) = split_section(rest)?;
+    if first == CONNECT {
+        // The protocol's name and level precede the flags, and the keep alive follows them.
+        let ([.., flags, _, _], rest) = body.split_first_chunk_mut::<10>()?;
+        let (_, rest) = split_section(rest)?;
+        let id_bytes = field_bytes(rest)?;
+        if id_bytes == 2 {
+            // An assigned client id has no session to resume.
+            *flags |= CLEAN_START;
+        }
+        if (*flags & HAS_WILL) != 0 {
+            return normalize_expiry(rest.get_mut(id_bytes..)?);
+        }
+    } else if (first & 0xF0) == PUBLISH {
+        let start = field_bytes(body)? + if (first & QOS_BITS) == 0 { 0 } else { 2 };
+        return normalize_expiry(body.get_mut(start..)?);
+    }
+    Some(())
+}
+
+/// Turns a message expiry interval of zero into the largest, which means none. `bytes` starts with the properties.
+fn normalize_expiry(bytes: &mut [u8]) -> Option<()> {
+    let (mut properties, _) = split_section(bytes)?;
+    loop {
+        let (&mut id, rest) = properties.split_first_mut()?;
+        // The ids are those of MQTT 5, section 2.2.2.2.
+        let length = match id {
+            0x02 => {
+                let interval = rest.first_chunk_mut::<4>()?;
+                if *interval == [0; 4] {
+                    *interval = [0xFF; 4];
+                }
+                return Some(());
+            }
+            0x01 => 1,
+            0x23 => 2,
+            0x18 => 4,
+            0x03 | 0x08 | 0x09 => field_bytes(rest)?,
+            0x26 => {
+                let name_bytes = field_bytes(rest)?;
+                name_bytes + field_bytes(rest.get(name_bytes..)?)?
+            }
+            _ => return None,
+        };
+        properties = rest.get_mut(length..)?;
+    }
+}
+
+/// Splits off a section that starts with its length as a variable byte integer.
+fn split_section(bytes: &mut [u8]) -> Option<(&mut [u8], &mut [u8])> {
+    let (length, rest) = variable_length(bytes).ok()??;
+    let start = bytes.len() - rest.len();
+    bytes.get_mut(start..)?.split_at_mut_checked(length)
+}
+
+/// Returns the size of the string or binary data at the start of `bytes`, including its length.
+fn field_bytes(bytes: &[u8]) -> Option<usize> {
+    Some(2 + usize::from(u16::from_be_bytes(*bytes.first_chunk::<2>()?)))
+}
+
 /// Converts a packet of an MQTT 3 client.
 fn upgrade(packet: v3::Packet) -> Result<Packet> {
     let ack = |packet_id| v5::PublishAck { packet_id, ..v5::PublishAck::default() };
@@ -255,4 +322,23 @@ fn downgrade_connect_reason(reason: v5::ConnectAckReason) -> Option<v3::ConnectA
         | v5::ConnectAckReason::TopicNameInvalid => return None,
         _ => v3::ConnectAckReason::ServiceUnavailable,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use super::*;
+
+    #[test]
+    fn empty_client_id_without_clean_start_and_expiry_of_zero_are_accepted() {
+        let mut input = BytesMut::new();
+        input.extend_from_slice(b"\x10\x18\0\x04MQTT\x05\x04\0\0\0\0\0\x05\x02\0\0\0\0\0\x01w\0\0");
+        input.extend_from_slice(b"\x32\x13\0\x01a\0\x01\x0c\x26\0\x01k\0\x01v\x02\0\0\0\0x");
+        let mut codec = Codec::default();
+        let Some(Packet::Connect(connect)) = codec.decode(&mut input).unwrap() else { panic!("no CONNECT") };
+        assert_eq!(connect.last_will.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
+        let Some(Packet::Publish(publish)) = codec.decode(&mut input).unwrap() else { panic!("no PUBLISH") };
+        assert_eq!(publish.properties.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
+    }
 }

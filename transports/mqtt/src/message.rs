@@ -117,7 +117,9 @@ fn decode_properties(properties: &PublishProperties, message: &mut Message) -> R
         return Err(Error::new(Code::ProtocolError, "only a server may send a subscription identifier"));
     }
     let headers = message.headers_mut();
-    if let Some(seconds) = properties.message_expiry_interval {
+    if let Some(seconds) = properties.message_expiry_interval
+        && seconds != NonZeroU32::MAX
+    {
         headers.expiration =
             Some(headers.timestamp.saturating_add(Duration::from_secs(seconds.get().into())));
     }
