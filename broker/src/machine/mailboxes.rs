@@ -14,6 +14,7 @@ use corriere_core::quota::Charge;
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
 use hashlink::DefaultHashBuilder;
 
+use super::destinations::Replay;
 use super::footprint;
 use super::ids::{ConnectionKey, QueueKey, Target};
 
@@ -85,6 +86,9 @@ pub(crate) struct Mailbox {
     pub(crate) offline_since: Option<Timestamp>,
     /// The will of the last connection, while it waits for its delay.
     pub(crate) will: Option<u64>,
+    /// The filters that have not received all of their retained messages yet, and when that continues.
+    pub(crate) replays: BTreeMap<Destination, Replay>,
+    pub(crate) replay_due: Option<Timestamp>,
     /// The filters are boxed because most mailboxes have few, and a map allocates room for eleven.
     filters: BTreeMap<FilterKey, Box<Filter>>,
     /// The entries that have been stored.
@@ -104,6 +108,8 @@ impl Mailbox {
             expiry_millis: 0,
             offline_since: None,
             will: None,
+            replays: BTreeMap::new(),
+            replay_due: None,
             filters: BTreeMap::new(),
             state: BTreeMap::new(),
             bytes: 0,
@@ -151,6 +157,9 @@ impl Mailbox {
 
     pub(crate) fn remove_filter(&mut self, key: &FilterKey) -> Option<Filter> {
         let filter = self.filters.remove(key)?;
+        if filter.shared.is_none() {
+            self.replays.remove(&filter.settings.topic);
+        }
         self.resize(0, footprint::of_filter(&filter.settings));
         Some(*filter)
     }

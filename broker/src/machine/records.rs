@@ -147,6 +147,10 @@ impl Records {
         self.stored.insert(key, stored)
     }
 
+    pub(crate) fn contains(&self, key: &RecordKey) -> bool {
+        self.stored.contains_key(key)
+    }
+
     pub(crate) fn remove(&mut self, key: &RecordKey) -> Option<StoredId> {
         self.stored.remove(key)
     }

@@ -56,6 +56,8 @@ pub(crate) enum Timer {
     Will(u64),
     /// Deletes the mailbox with this number.
     MailboxExpiry(u64),
+    /// Continues to add retained messages to the mailbox with this number.
+    ReplayRetained(u64),
     /// Deletes the shared subscriptions of the groups of mailboxes that have no members.
     DeleteGroups,
 }
@@ -89,6 +91,7 @@ impl Timers {
             | Timer::Expiry(_)
             | Timer::Redelivery(_)
             | Timer::Will(_)
+            | Timer::ReplayRetained(_)
             | Timer::MailboxExpiry(_) => &mut self.message_timers,
             _ => &mut self.timed,
         }

@@ -9,6 +9,7 @@ use corriere_core::Message;
 use tokio::sync::oneshot;
 
 use super::BrokerRuntime;
+use crate::internal::RECORD_QUEUE;
 use crate::machine::Input;
 use crate::store::{MessageStore, RecoveredQueue, ScanRange, StoreError, StoredId};
 
@@ -19,10 +20,20 @@ type ToInput = fn(Vec<(StoredId, Arc<Message>)>, bool) -> Input;
 
 /// Passes the records in `queue` to the state machine, oldest first.
 ///
-/// An unreadable record is logged and skipped, because its loss is less harmful than requests that wait forever.
+/// An unreadable record is logged and skipped, because its loss is less harmful than requests that wait forever. The
+/// exception is a record of the record queue that the next start may be able to read. The broker then stops, because
+/// it would confirm messages without storing them for the mailboxes whose filters are missing.
 pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue, to_input: ToInput) {
-    let log = |error: &StoreError| {
+    let may_skip = |error: &StoreError| {
         tracing::error!(%error, queue = queue.destination.name(), "cannot read the broker's own records");
+        let is_lost = matches!(error, StoreError::Corrupt { .. } | StoreError::NotFound { .. });
+        if is_lost || queue.destination.name() != RECORD_QUEUE {
+            return true;
+        }
+        if let Some(runtime) = runtime.upgrade() {
+            runtime.on_store_failure(&format!("cannot read the broker's own records: {error}"));
+        }
+        false
     };
     let mut ids: BTreeMap<_, _> = queue.messages.iter().map(|it| (it.sequence, it.stored)).collect();
     for page in &queue.pages {
@@ -33,7 +44,8 @@ pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue, to
         };
         match result {
             Ok(records) => ids.extend(records.iter().map(|it| (it.sequence, it.stored))),
-            Err(error) => log(&error),
+            Err(error) if may_skip(&error) => {}
+            Err(_) => return,
         }
     }
     for chunk in ids.into_values().collect::<Vec<_>>().chunks(RECORDS_PER_LOAD) {
@@ -43,7 +55,8 @@ pub(super) async fn load(runtime: Weak<BrokerRuntime>, queue: RecoveredQueue, to
         for (stored, result) in results {
             match result {
                 Ok(record) => records.push((stored, record)),
-                Err(error) => log(&error),
+                Err(error) if may_skip(&error) => {}
+                Err(_) => return,
             }
         }
         BrokerRuntime::post_to(&runtime, to_input(records, false));

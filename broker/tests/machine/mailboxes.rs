@@ -11,7 +11,7 @@ use corriere_broker::store::{LifetimeStats, Recovered, RecoveredSubscription, St
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
-    MailboxFilter, OpenMailbox,
+    MailboxFilter, OpenMailbox, ProviderError,
 };
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Value};
 
@@ -340,6 +340,55 @@ fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
     let (mailbox, _) = open(&mut after, "device", durable());
     bind(&mut after, mailbox, filter("state.*"));
     assert_eq!(sequences(&after.received(mailbox)), [3, 4]);
+}
+
+#[test]
+fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
+    let memory_limit = 8 * 25_000;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let (sender, expiration) = (harness.connect(), harness.now.saturating_add(MINUTE));
+    let publish = |harness: &mut Harness, user: &str, name: &str, sequence: u64| {
+        let mut message = retained(name, sequence);
+        *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 10_000]));
+        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        if name == "expires" {
+            message.headers_mut().expiration = Some(expiration);
+        }
+        let request = harness.send(sender, message);
+        harness.outcome(request).unwrap().clone()
+    };
+    publish(&mut harness, "eve", "a", 1).unwrap();
+    publish(&mut harness, "eve", "expires", 2).unwrap();
+    assert!(matches!(publish(&mut harness, "eve", "b", 3), Err(ProviderError::QuotaExceeded { .. })));
+    publish(&mut harness, "eve", "a", 4).unwrap();
+    publish(&mut harness, "ada", "c", 5).unwrap();
+    harness.advance(2 * MINUTE);
+    publish(&mut harness, "eve", "b", 6).unwrap();
+    assert_eq!(records(&harness).len(), 3);
+
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter(">"));
+    assert_eq!(sequences(&harness.received(mailbox)), [4, 5, 6]);
+}
+
+#[test]
+fn many_retained_messages_are_replayed_in_several_steps() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let sender = harness.connect();
+    for n in 1..=3_000 {
+        harness.send(sender, retained(&format!("state.{n:04}"), n));
+    }
+    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 5_000, ..durable() });
+    bind(&mut harness, mailbox, filter("state.*"));
+    let mut received = sequences(&harness.received(mailbox));
+    assert!(received.len() < 3_000);
+    for _ in 0..10 {
+        harness.advance(Duration::from_millis(1));
+        harness.finish_postponed();
+    }
+    received.extend(sequences(&harness.received(mailbox)));
+    assert_eq!(received, (1..=3_000).collect::<Vec<u64>>());
 }
 
 #[test]

@@ -1,19 +1,49 @@
 //! The messages that topics retain for retroactive consumers.
 //!
 //! Consumers cannot free retained messages, so these messages must not count towards the limit that blocks
-//! producers. They have a separate budget, and the oldest messages are dropped when it is exceeded.
+//! producers. They have separate budgets.
 //!
-//! The messages that were published with the `RETAIN` property are also stored. See `handlers/record.rs`.
+//! The messages that a policy retains are a cache, from which the oldest are dropped. A *flagged* message, which was
+//! published with the `RETAIN` property, is stored (see `handlers/record.rs`) and never makes way for another topic's.
+//! Instead, a send that exceeds the budget is rejected.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use corriere_core::message::{RETAIN, RETAINED};
-use corriere_core::{Destination, Message, MessageId, Value};
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Message, MessageId, Timestamp, Value};
 
-/// The budget for retained messages is `memory_limit / BUDGET_DIVISOR` bytes.
+use crate::producers::sender;
+
+/// The budget of all policies, and that of each user's flagged messages, is `memory_limit / BUDGET_DIVISOR` bytes.
 const BUDGET_DIVISOR: u64 = 8;
+/// The number of budgets that the flagged messages of all users can fill.
+const USER_BUDGETS: u64 = 4;
+/// How many times its budget a user can fill with messages that can no longer be rejected, such as wills and commits.
+const OVERDRAFT_FACTOR: u64 = 2;
+
+/// The most topics that one call replays or expires, and the size at which a replay returns earlier.
+const BATCH_TOPICS: usize = 512;
+const BATCH_BYTES: usize = 256 * 1024;
+
+/// How far the flagged messages for a filter have been replayed.
+#[derive(Debug)]
+pub(crate) struct Replay {
+    /// The last topic that was visited.
+    after: Option<Arc<str>>,
+    /// The filter has received the messages with higher numbers when they were published.
+    last_number: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ReplayBatch {
+    pub(crate) messages: Vec<Arc<Message>>,
+    pub(crate) visited_topics: usize,
+    /// `None` if the replay is complete.
+    pub(crate) rest: Option<Replay>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct RetainedMessages {
@@ -26,7 +56,14 @@ pub(crate) struct RetainedMessages {
     /// The topics that have lost their flagged message, whose record has yet to be removed.
     dropped: Vec<Arc<str>>,
     last_number: u64,
-    used_bytes: u64,
+    /// The numbers and the size of the messages that policies retain.
+    recent: BTreeSet<u64>,
+    recent_bytes: u64,
+    /// The size of the flagged messages, in total and for each sender.
+    flagged_bytes: u64,
+    user_bytes: BTreeMap<Box<str>, u64>,
+    /// The expirations and numbers of the flagged messages that have a time to live.
+    expiring: BTreeSet<(Timestamp, u64)>,
     budget_bytes: u64,
 }
 
@@ -53,41 +90,109 @@ impl RetainedMessages {
         matches!(message.property::<bool>(RETAIN), Ok(Some(true)))
     }
 
-    /// Retains a message that was published to `topic`, if the message has the `RETAIN` property or `count`
-    /// is not zero. `count` is the number of recent messages that the topic's policy retains. Returns `false`
-    /// if a message had to be dropped to stay within the memory budget.
-    pub(crate) fn record(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
-        let is_flagged = Self::is_flagged(message);
-        if !is_flagged && count == 0 {
+    /// Fails if the sender of the flagged `message` has no room to retain it on `topic`.
+    pub(crate) fn check_room(
+        &mut self,
+        topic: &Destination,
+        message: &Message,
+        now: Timestamp,
+    ) -> Result<(), ProviderError> {
+        for _ in 0..BATCH_TOPICS {
+            match self.expiring.first() {
+                Some(&(expiration, number)) if expiration < now => self.remove(number),
+                _ => break,
+            }
+        }
+        if self.fits(topic, message, self.budget_bytes) {
+            return Ok(());
+        }
+        let reason = format!(
+            "cannot retain the message for {topic}: each user can retain {} bytes, an eighth of \
+             `broker.memory_limit`, and all users together {USER_BUDGETS} times as much",
+            self.budget_bytes
+        );
+        Err(ProviderError::QuotaExceeded { reason })
+    }
+
+    /// Returns whether the flagged `message` fits if each user has `budget_bytes`. It always does if it is no larger
+    /// than the message that it replaces.
+    fn fits(&self, topic: &Destination, message: &Message, budget_bytes: u64) -> bool {
+        let replaced = self.flagged_number(topic.name()).and_then(|number| self.messages.get(&number));
+        let replaced_bytes = replaced.map_or(0, |(_, replaced)| flagged_size(topic, replaced));
+        let growth = flagged_size(topic, message).saturating_sub(replaced_bytes);
+        if growth == 0 || message.body().size() == 0 {
             return true;
         }
+        let own_bytes = self.user_bytes.get(sender(message)).copied().unwrap_or(0);
+        own_bytes + growth <= budget_bytes
+            && self.flagged_bytes + growth <= budget_bytes.saturating_mul(USER_BUDGETS)
+    }
+
+    /// Makes the flagged `message` the retained message of `topic`. Returns `false` if it exceeds even the overdraft.
+    /// The topic then has no retained message, rather than an outdated one.
+    pub(crate) fn record_flagged(&mut self, topic: &Destination, message: &Message) -> bool {
+        let message = to_retained(message);
+        let fits = self.fits(topic, &message, self.budget_bytes * OVERDRAFT_FACTOR);
+        if fits && message.body().size() > 0 {
+            self.insert_flagged(topic, message);
+        } else if let Some(outdated) = self.flagged_number(topic.name()) {
+            self.remove(outdated);
+        }
+        fits
+    }
+
+    /// Restores a stored message, even if the memory limit is lower than before the restart.
+    pub(crate) fn recover(&mut self, topic: &Destination, message: &Message) {
+        self.insert_flagged(topic, to_retained(message));
+    }
+
+    fn insert_flagged(&mut self, topic: &Destination, message: Message) {
         self.last_number += 1;
-        let (number, mut message) = (self.last_number, Arc::clone(message));
-        let (_, history) =
-            self.topics.entry(topic.shared_name()).or_insert_with(|| (topic.clone(), History::default()));
-        let replaced = if is_flagged {
-            let properties = Arc::make_mut(&mut message).properties_mut_unchecked();
-            properties.remove(RETAIN);
-            properties.set_unchecked(RETAINED, Value::Boolean(true));
-            history.flagged.replace(number)
-        } else {
-            history.recent.push_back(number);
-            history.recent.front().copied().filter(|_| history.recent.len() > count as usize)
-        };
-        let (size, is_deletion) = (message.size() as u64, is_flagged && message.body().size() == 0);
-        self.used_bytes += size;
-        self.messages.insert(number, (topic.clone(), message));
-        replaced.into_iter().for_each(|replaced| self.remove(replaced));
-        let fits = self.used_bytes <= self.budget_bytes;
-        if is_deletion || size > self.budget_bytes {
+        let (number, size) = (self.last_number, flagged_size(topic, &message));
+        self.flagged_bytes += size;
+        *self.user_bytes.entry(sender(&message).into()).or_default() += size;
+        if let Some(expiration) = message.headers().expiration {
+            self.expiring.insert((expiration, number));
+        }
+        self.messages.insert(number, (topic.clone(), Arc::new(message)));
+        if let Some(replaced) = self.history_mut(topic).flagged.replace(number) {
+            self.remove(replaced);
+        }
+    }
+
+    /// Adds a message to the `count` recent messages that the policy of `topic` retains. Returns `false` if a message
+    /// had to be dropped to stay within the budget.
+    pub(crate) fn record_recent(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
+        self.last_number += 1;
+        let (number, size) = (self.last_number, message.size() as u64);
+        self.recent_bytes += size;
+        self.recent.insert(number);
+        self.messages.insert(number, (topic.clone(), Arc::clone(message)));
+        let history = self.history_mut(topic);
+        history.recent.push_back(number);
+        if history.recent.len() > count as usize
+            && let Some(&replaced) = history.recent.front()
+        {
+            self.remove(replaced);
+        }
+        let fits = self.recent_bytes <= self.budget_bytes;
+        if size > self.budget_bytes {
             self.remove(number);
         }
-        while self.used_bytes > self.budget_bytes
-            && let Some((&oldest, _)) = self.messages.first_key_value()
+        while self.recent_bytes > self.budget_bytes
+            && let Some(&oldest) = self.recent.first()
         {
             self.remove(oldest);
         }
         fits
+    }
+
+    fn history_mut(&mut self, topic: &Destination) -> &mut History {
+        &mut self.topics.entry(topic.shared_name()).or_insert_with(|| (topic.clone(), History::default())).1
+    }
+
+    fn flagged_number(&self, topic: &str) -> Option<u64> {
+        self.topics.get(topic)?.1.flagged
     }
 
     /// Returns the retained messages of all topics that match `destination`, in publication order.
@@ -96,15 +201,35 @@ impl RetainedMessages {
         numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()
     }
 
-    /// Like [`Self::matching`], but only the messages that were published with the `RETAIN` property.
-    pub(crate) fn flagged(&self, destination: &Destination) -> Vec<Arc<Message>> {
-        let mut numbers: Vec<_> = self.histories(destination).filter_map(|it| it.flagged).collect();
-        numbers.sort_unstable();
-        numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()
+    pub(crate) fn begin_replay(&self) -> Replay {
+        Replay { after: None, last_number: self.last_number }
+    }
+
+    /// Returns the next flagged messages of the topics that match `filter`.
+    pub(crate) fn continue_replay(&self, filter: &Destination, replay: &Replay) -> ReplayBatch {
+        let (mut batch, mut found, mut bytes) = (ReplayBatch::default(), BTreeMap::new(), 0);
+        for (topic, history) in self.candidates(filter, replay.after.as_deref()) {
+            batch.visited_topics += 1;
+            if let Some(number) = history.flagged
+                && number <= replay.last_number
+                && filter.includes(topic)
+                && let Some((_, message)) = self.messages.get(&number)
+            {
+                bytes += message.size();
+                found.insert(number, Arc::clone(message));
+            }
+            if batch.visited_topics >= BATCH_TOPICS || bytes >= BATCH_BYTES {
+                batch.rest =
+                    Some(Replay { after: Some(topic.shared_name()), last_number: replay.last_number });
+                break;
+            }
+        }
+        batch.messages = found.into_values().collect();
+        batch
     }
 
     pub(crate) fn has_flagged(&self, topic: &str) -> bool {
-        self.topics.get(topic).is_some_and(|(_, history)| history.flagged.is_some())
+        self.flagged_number(topic).is_some()
     }
 
     pub(crate) fn take_dropped(&mut self) -> Vec<Arc<str>> {
@@ -135,8 +260,12 @@ impl RetainedMessages {
         self.numbers(topic).into_iter().for_each(|number| self.remove(number));
     }
 
-    /// Returns the histories of the topics that `destination` includes. Only the names that share its prefix are visited.
-    fn histories<'a>(&'a self, destination: &'a Destination) -> impl Iterator<Item = &'a History> {
+    /// Returns the topics that share the prefix of `destination` and whose names follow `after`.
+    fn candidates<'a>(
+        &'a self,
+        destination: &'a Destination,
+        after: Option<&'a str>,
+    ) -> impl Iterator<Item = &'a (Destination, History)> {
         let name = destination.name();
         let (prefix, end) = if destination.is_physical() {
             (name, Bound::Included(name))
@@ -147,22 +276,26 @@ impl RetainedMessages {
             (name.split(['*', '>']).next().unwrap_or_default().trim_end_matches('.'), Bound::Unbounded)
         };
         self.topics
-            .range::<str, _>((Bound::Included(prefix), end))
+            .range::<str, _>((after.map_or(Bound::Included(prefix), Bound::Excluded), end))
             .take_while(move |(name, _)| name.starts_with(prefix))
-            .filter(move |(_, (topic, _))| destination.includes(topic))
-            .map(|(_, (_, history))| history)
+            .map(|(_, entry)| entry)
     }
 
     fn numbers(&self, destination: &Destination) -> Vec<u64> {
+        let topics = self.candidates(destination, None).filter(|(topic, _)| destination.includes(topic));
         let mut numbers: Vec<_> =
-            self.histories(destination).flat_map(|it| it.recent.iter().chain(&it.flagged)).copied().collect();
+            topics.flat_map(|(_, it)| it.recent.iter().chain(&it.flagged)).copied().collect();
         numbers.sort_unstable();
         numbers
     }
 
     fn remove(&mut self, number: u64) {
         let Some((topic, message)) = self.messages.remove(&number) else { return };
-        self.used_bytes -= message.size() as u64;
+        if self.recent.remove(&number) {
+            self.recent_bytes -= message.size() as u64;
+        } else {
+            self.release_flagged(number, &topic, &message);
+        }
         let Some((_, history)) = self.topics.get_mut(topic.name()) else { return };
         if history.flagged == Some(number) {
             history.flagged = None;
@@ -175,4 +308,32 @@ impl RetainedMessages {
             self.topics.remove(topic.name());
         }
     }
+
+    fn release_flagged(&mut self, number: u64, topic: &Destination, message: &Message) {
+        let (user, size) = (sender(message), flagged_size(topic, message));
+        self.flagged_bytes -= size;
+        if let Some(bytes) = self.user_bytes.get_mut(user) {
+            *bytes -= size;
+            if *bytes == 0 {
+                self.user_bytes.remove(user);
+            }
+        }
+        if let Some(expiration) = message.headers().expiration {
+            self.expiring.remove(&(expiration, number));
+        }
+    }
+}
+
+/// Includes the topic's name, which the message alone may keep in memory.
+fn flagged_size(topic: &Destination, message: &Message) -> u64 {
+    (topic.name().len() + message.size()) as u64
+}
+
+/// Returns the form in which a new subscriber receives the flagged `message`.
+fn to_retained(message: &Message) -> Message {
+    let mut message = message.clone();
+    let properties = message.properties_mut_unchecked();
+    properties.remove(RETAIN);
+    properties.set_unchecked(RETAINED, Value::Boolean(true));
+    message
 }

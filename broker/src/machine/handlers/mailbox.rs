@@ -14,10 +14,11 @@ use corriere_core::{
     Body, Destination, DestinationKind, Message, SessionId, SubscriptionId, Timestamp, Value,
 };
 
+use super::access::STEP_INTERVAL;
 use super::step::Reply;
 use crate::internal;
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice};
-use crate::machine::budget::{CLOSE_COST, MESSAGE_COST};
+use crate::machine::budget::{CLOSE_COST, COPY_COST, NAME_COST};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
 use crate::machine::footprint;
@@ -37,6 +38,9 @@ const MAX_FILTERS: usize = 10_000;
 
 /// The time after which the broker tries again to delete a subscription that still had unsettled messages.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The time after which retained messages that are waiting for memory try again.
+const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Machine {
     pub(super) fn handle_mailbox_command(
@@ -175,11 +179,9 @@ impl Machine {
         if existing.is_none() {
             self.check_room_for_filter(connection, mailbox, &settings)?;
         }
-        let retained =
-            if replays_retained { self.affordable_retained(mailbox, &settings.topic)? } else { Vec::new() };
         let (existing_id, is_unchanged) =
             (existing.map(|it| it.id), existing.is_some_and(|it| it.settings == settings));
-        let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
+        let (topic, is_durable) = (mailbox.topic.clone(), mailbox.is_durable);
         let shared = match existing {
             Some(existing) => existing.shared.clone(),
             None => self.shared_name(connection, &settings),
@@ -207,12 +209,12 @@ impl Machine {
             self.write_record(key, Some(filter.to_record()));
         }
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
+            if replays_retained {
+                mailbox.replays.insert(filter.settings.topic.clone(), self.retained.begin_replay());
+            }
             mailbox.insert_filter(filter);
         }
-        self.context.budget().charge(MESSAGE_COST * retained.len() as u64);
-        for message in retained {
-            self.enqueue_retained(queue, message);
-        }
+        self.continue_replays(attachment.mailbox);
         Ok(())
     }
 
@@ -241,23 +243,43 @@ impl Machine {
         }
     }
 
-    /// Returns the retained messages for a filter on `topic`. Flow control cannot delay them, so a client could fill
-    /// the memory by repeating a filter without consuming.
-    fn affordable_retained(
-        &self,
-        mailbox: &Mailbox,
-        topic: &Destination,
-    ) -> Result<Vec<Arc<Message>>, ProviderError> {
-        let retained = self.retained.flagged(topic);
-        let bytes: u64 = retained.iter().map(|message| message.size() as u64).sum();
-        let has_backlog = self.destinations.backlog(mailbox.queue).is_some_and(|it| it.len() > 0);
-        let limit = self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 });
-        if bytes > 0 && self.cache.used() + bytes > limit {
-            let reason =
-                format!("the retained messages of {topic} do not fit into `broker.memory_limit` now");
-            return Err(ProviderError::QuotaExceeded { reason });
+    /// Adds retained messages to the mailbox `number` until the step's budget is spent or the memory is full.
+    pub(super) fn continue_replays(&mut self, number: u64) {
+        let Some(mailbox) = self.mailboxes.get_mut(number) else { return };
+        if let Some(due) = mailbox.replay_due.take() {
+            self.timers.remove(due, Timer::ReplayRetained(number));
         }
-        Ok(retained)
+        // Taking the map also frees its memory once it is empty.
+        let (queue, mut replays) = (mailbox.queue, std::mem::take(&mut mailbox.replays));
+        let mut delay = STEP_INTERVAL;
+        while let Some((filter, replay)) = replays.pop_first() {
+            // Other clients' backlogs must not keep retained messages from a client that has consumed everything.
+            let has_backlog = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0);
+            if self.cache.used() >= self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 }) {
+                replays.insert(filter, replay);
+                delay = REPLAY_RETRY_DELAY;
+                break;
+            }
+            let batch = self.retained.continue_replay(&filter, &replay);
+            let cost = NAME_COST * batch.visited_topics as u64 + COPY_COST * batch.messages.len() as u64;
+            self.context.budget().charge(NAME_COST + cost);
+            for message in batch.messages {
+                self.enqueue_retained(queue, message);
+            }
+            if let Some(rest) = batch.rest {
+                replays.insert(filter, rest);
+            }
+            if self.context.budget().is_spent() {
+                break;
+            }
+        }
+        if !replays.is_empty()
+            && let Some(mailbox) = self.mailboxes.get_mut(number)
+        {
+            let due = self.context.now().saturating_add(delay);
+            (mailbox.replays, mailbox.replay_due) = (replays, Some(due));
+            self.timers.insert(due, Timer::ReplayRetained(number));
+        }
     }
 
     /// Returns the name of the shared subscription for the group of `filter`. As for any shared subscription, it
@@ -576,6 +598,13 @@ impl Machine {
     /// Starts the timers of the recovered mailboxes, groups and wills.
     pub(super) fn finish_mailbox_recovery(&mut self) {
         for number in self.mailboxes.numbers() {
+            // A filter is stored after the lifetime, so that record was unreadable. The messages must not go with it.
+            if !self.records.contains(&RecordKey::Mailbox(number, MailboxPart::Lifetime))
+                && let Some(mailbox) = self.mailboxes.get_mut(number)
+                && mailbox.filter_count() > 0
+            {
+                mailbox.expiry_millis = u64::MAX;
+            }
             if let Some(due) = self.mailboxes.get(number).and_then(Mailbox::expires_at) {
                 self.timers.insert(due, Timer::MailboxExpiry(number));
             }

@@ -99,8 +99,7 @@ impl Machine {
 
     /// If `message` will become the retained message of `target`, stores that in the batch that stores the message.
     pub(super) fn store_retained_early(&mut self, target: Target, message: &Message) {
-        if matches!(target, Target::Topic(_))
-            && RetainedMessages::is_flagged(message)
+        if RetainedMessages::is_flagged(message)
             && let Some(topic) = self.retaining_topic(target).map(Destination::shared_name)
         {
             self.retained.note_early_write(&topic, message);
@@ -148,8 +147,6 @@ impl Machine {
                 self.remove_records([record.stored]);
             }
         }
-        // The memory limit may be lower than before the restart.
-        self.remove_dropped_retained();
         self.finish_mailbox_recovery();
         for queue in self.destinations.job_queues().map(Queue::key).collect::<Vec<_>>() {
             self.schedule_queue(queue);
@@ -161,7 +158,7 @@ impl Machine {
         match (&record.key, &record.value) {
             (RecordKey::Retained(name), Some(message)) => {
                 if let Some(topic) = Destination::topic(name).ok().expected() {
-                    self.retained.record(&topic, &Arc::new(message.clone()), 0);
+                    self.retained.recover(&topic, message);
                 }
             }
             (RecordKey::Retained(_), None) => {}

@@ -148,15 +148,31 @@ impl Machine {
             return;
         }
         let topic = topic.clone();
-        let fits = self.retained.record(&topic, message, count);
-        if is_flagged {
+        let fits = if is_flagged {
             self.store_retained(&topic, message);
-        }
+            self.retained.record_flagged(&topic, message)
+        } else {
+            self.retained.record_recent(&topic, message, count)
+        };
         self.remove_dropped_retained();
         if !fits && self.warnings.is_due(&topic, WarningKind::Eviction, self.context.now()) {
-            let text = "dropping retained messages: they exceed one eighth of `broker.memory_limit`";
+            let text = "dropping retained messages: they exceed their share of `broker.memory_limit`";
             self.warn(topic, None, text.to_owned());
         }
+    }
+
+    /// Fails if `message` asks to be retained and there is no room for that.
+    pub(super) fn check_room_to_retain(&mut self, message: &Message) -> Result<(), ProviderError> {
+        let Some(to) = &message.headers().destination else { return Ok(()) };
+        let may_retain = to.is_topic() || to.is_composite();
+        // Another broker has confirmed a bridged message, and a rejection would hold up those behind it.
+        if !may_retain || !RetainedMessages::is_flagged(message) || message.is_bridged() {
+            return Ok(());
+        }
+        for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
+            self.retained.check_room(&topic, message, self.context.now())?;
+        }
+        Ok(())
     }
 
     /// Returns the name of the topic `target`, if it can retain messages.

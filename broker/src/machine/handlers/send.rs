@@ -104,6 +104,7 @@ impl Machine {
         internal::check(destination)?;
         self.destinations.check_declared(destination)?;
         self.check_send_cost(&send.message)?;
+        self.check_room_to_retain(&send.message)?;
         DuplicateKey::of(&send.message, self.destinations.config())?;
         Ok(())
     }
@@ -210,7 +211,11 @@ impl Machine {
         let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None);
         let state_key = self.state_key_of(request.connection, &message);
         if append.is_some() || state_key.is_some() {
-            let (target, body) = (routed.target, routed.message.body().cloned());
+            let target = routed.target;
+            let body = match target {
+                Target::Topic(_) => routed.message.body().cloned(),
+                Target::Queue(_) => None,
+            };
             self.dedup.begin_storing(qualify(sender(&message), id));
             self.writes.begin_batch(append, OnStored::Send { routed, message, request });
             if let Some(key) = state_key {

@@ -181,6 +181,7 @@ impl Machine {
             Timer::Reap => self.run_reaper(),
             Timer::Will(number) => self.publish_will(number),
             Timer::MailboxExpiry(number) => self.expire_mailbox(number),
+            Timer::ReplayRetained(number) => self.continue_replays(number),
             Timer::DeleteGroups => self.delete_abandoned_groups(),
         }
     }
