@@ -1,5 +1,7 @@
 //! Restores a backup from a streamed request body.
 
+use std::sync::Arc;
+
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
 use corriere_broker::QueueHandle;
@@ -11,12 +13,13 @@ use super::export::definition;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, parse_selector};
-use crate::model::{EXPORT_VERSION, ImportResult, Record, SubscriptionDefinition};
+use crate::model::{EXPORT_VERSION, ImportResult, MessageData, Record, SubscriptionDefinition};
 
 /// The maximum size of one line of an import. The limit is high so that the largest messages still fit when
 /// encoded as JSON.
 const MAX_LINE_BYTES: usize = 512 * 1024 * 1024;
 const BATCH_BYTES: usize = 1024 * 1024;
+const MAX_DUPLICATE_ID_BYTES: usize = 512;
 
 /// Restores a backup produced by `/export`. Missing queues and durable subscriptions are created.
 ///
@@ -50,7 +53,8 @@ struct Importer {
     has_end: bool,
     /// The queue or subscription into which the messages in `batch` will be imported.
     target: Option<QueueHandle>,
-    batch: Vec<Message>,
+    /// The messages and their duplicate ids.
+    batch: Vec<(Message, Option<Arc<str>>)>,
     batch_bytes: usize,
     result: ImportResult,
 }
@@ -92,7 +96,8 @@ impl Importer {
                 "an export must start with one `header` and finish with one `end`",
             ));
         }
-        if self.batch_bytes >= BATCH_BYTES || !matches!(record, Record::Message(_)) {
+        if self.batch_bytes >= BATCH_BYTES || !matches!(record, Record::Message(_) | Record::Transfer { .. })
+        {
             self.flush(caller).await?;
         }
         match record {
@@ -116,15 +121,12 @@ impl Importer {
             Record::Scheduled { destination } => {
                 self.target = Some(caller.broker().scheduled(&destination.parse()?)?);
             }
-            Record::Message(data) if self.target.is_none() || data.id.is_none() => {
-                return Err(ApiError::bad_request(
-                    "a `message` needs an `id` and a preceding `queue` or `subscription`",
-                ));
-            }
-            Record::Message(data) => {
-                let message = Message::try_from(*data)?;
-                self.batch_bytes += message.size();
-                self.batch.push(message);
+            Record::Message(message) => self.add(*message, None)?,
+            Record::Transfer { duplicate_id, message } => {
+                if !(1..=MAX_DUPLICATE_ID_BYTES).contains(&duplicate_id.len()) {
+                    return Err(ApiError::bad_request("a `duplicate_id` must have 1 to 512 bytes"));
+                }
+                self.add(*message, Some(duplicate_id.into()))?;
             }
             Record::End { messages } if messages == self.result.messages => self.has_end = true,
             Record::End { messages } => {
@@ -134,10 +136,22 @@ impl Importer {
         Ok(())
     }
 
+    fn add(&mut self, data: MessageData, duplicate_id: Option<Arc<str>>) -> ApiResult<()> {
+        if self.target.is_none() || data.id.is_none() {
+            return Err(ApiError::bad_request(
+                "a `message` needs an `id` and a preceding `queue` or `subscription`",
+            ));
+        }
+        let message = Message::try_from(data)?;
+        self.batch_bytes += message.size();
+        self.batch.push((message, duplicate_id));
+        Ok(())
+    }
+
     async fn flush(&mut self, caller: &Caller) -> ApiResult<()> {
         let Some(target) = &self.target else { return Ok(()) };
         let count = self.batch.len();
-        let imported = target.import(std::mem::take(&mut self.batch)).await?;
+        let imported = target.import_with_ids(std::mem::take(&mut self.batch)).await?;
         self.batch_bytes = 0;
         self.result.messages += imported as u64;
         caller.audit.add("imported", &self.result);

@@ -43,9 +43,17 @@ pub enum Record {
     },
     /// A pending message.
     Message(Box<MessageData>),
+    /// A message that is skipped if the same queue, subscription or schedule has imported its `duplicate_id`
+    /// within `broker.duplicate_id_window`. An export has no such records.
+    Transfer {
+        /// The id that a repeated transfer of this message has too, with 1 to 512 bytes.
+        duplicate_id: String,
+        /// The message.
+        message: Box<MessageData>,
+    },
     /// The last record. An export without this record is incomplete.
     End {
-        /// The number of `message` records in the export.
+        /// The number of `message` and `transfer` records in the export.
         messages: u64,
     },
 }

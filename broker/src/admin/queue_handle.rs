@@ -131,29 +131,52 @@ impl QueueHandle {
     /// Fails without importing anything if a message has no id. Also fails for the same reasons as
     /// [`QueueHandle::purge`].
     pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
-        let prepare = |mut message: Message| {
+        self.import_with_ids(messages.into_iter().map(|message| (message, None)).collect()).await
+    }
+
+    /// Like [`QueueHandle::import`], but skips a message if its duplicate id has been imported into this queue
+    /// before. A skipped message counts as imported.
+    #[doc(hidden)]
+    pub async fn import_with_ids(
+        &self,
+        messages: Vec<(Message, Option<Arc<str>>)>,
+    ) -> Result<usize, QueueError> {
+        let mut prepared = Vec::with_capacity(messages.len());
+        for (mut message, duplicate_id) in messages {
+            if message.headers().message_id.is_none() {
+                return Err(QueueError::NoMessageId);
+            }
             // The messages of a wildcard subscription keep the topic to which they were published.
             if !message.headers().destination.as_ref().is_some_and(|it| self.destination.includes(it)) {
                 message.headers_mut().destination = Some(self.destination.clone());
             }
             message.headers_mut().delivery_count = 0;
-            message.headers().message_id.is_some().then(|| Arc::new(message)).ok_or(QueueError::NoMessageId)
-        };
-        let messages = messages.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()?;
-        let (mut imported, mut retries) = (0, 0);
-        while let Some(first) = messages.get(imported).filter(|_| retries < MAX_IMPORT_RETRIES) {
+            prepared.push((Arc::new(message), duplicate_id));
+        }
+        let (mut imported, mut retries, mut progress) = (0, 0, 0);
+        while imported < prepared.len() && retries < MAX_IMPORT_RETRIES {
+            let (first, first_id) = &prepared[imported];
             // A non-persistent message would overtake the persistent messages of its batch.
-            let mode = first.headers().delivery_mode;
-            let batch = messages[imported..].iter().take_while(|it| it.headers().delivery_mode == mode);
-            let request =
-                AdminRequest::Import(self.source.clone(), batch.take(MAX_BATCH_MESSAGES).cloned().collect());
+            let (mode, has_ids) = (first.headers().delivery_mode, first_id.is_some());
+            let batch: Vec<_> = prepared[imported..]
+                .iter()
+                .take_while(|(message, id)| {
+                    message.headers().delivery_mode == mode && id.is_some() == has_ids
+                })
+                .take(MAX_BATCH_MESSAGES)
+                .cloned()
+                .collect();
+            let (count, request) = (batch.len(), AdminRequest::Import(self.source.clone(), batch));
             let done = self.runtime.run_admin_request(request).await?.done as usize;
-            imported += done;
-            if done == 0 {
+            if imported + done > progress {
+                (progress, retries) = (imported + done, 0);
+            } else {
                 retries += 1;
                 tokio::time::sleep(IMPORT_RETRY_DELAY).await;
-            } else {
-                retries = 0;
+            }
+            // A duplicate is done even if the store rejects an earlier message, so such a batch is repeated whole.
+            if done == count || !has_ids {
+                imported += done;
             }
         }
         Ok(imported)

@@ -27,7 +27,7 @@ pub(crate) enum OnStored {
     /// from the original queue. For a copy, it is `None`.
     AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
     /// Enqueue a message that an admin request imported.
-    Import { request: RequestId, routed: RoutedMessage },
+    Import { request: RequestId, routed: RoutedMessage, duplicate_key: Option<Box<DuplicateKey>> },
     /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next delivery time
     /// if it repeats.
     Firing(Box<Firing>),

@@ -275,9 +275,10 @@ pub enum AdminRequest {
     LoadPage(Recipient, BrowseCursor),
     /// Reads one more index page of a queue of scheduled messages, unless all of their ids are indexed.
     IndexJobs(Recipient),
-    /// Appends imported messages to a queue or durable subscription, without modifying them or checking for
-    /// duplicates. The import stops at the first message that does not fit in memory or in the store.
-    Import(Recipient, Vec<Arc<Message>>),
+    /// Appends imported messages to a queue or durable subscription, without modifying them. A message with a
+    /// duplicate id counts as done if the recipient has already imported that id. The import stops at the first
+    /// message that does not fit in memory or in the store, or whose duplicate id is still being stored.
+    Import(Recipient, Vec<(Arc<Message>, Option<Arc<str>>)>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),
     /// Creates the missing queues and topics that a destination names, and charges them to the account.

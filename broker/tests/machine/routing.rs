@@ -376,7 +376,7 @@ fn paged_in_messages_with_the_same_id_keep_their_own_bodies() {
     let mut forged = large(&queue("b"), 2, DeliveryMode::Persistent);
     forged.headers_mut().message_id.clone_from(&original.headers().message_id);
     harness.send(connection, original.clone());
-    let import = AdminRequest::Import(queue("b").into(), vec![forged.clone().into()]);
+    let import = AdminRequest::Import(queue("b").into(), vec![(forged.clone().into(), None)]);
     harness.step(Input::Admin { request_id: RequestId(u64::MAX - 1), request: import });
     assert_eq!(harness.machine.memory_used(), 0);
     for (name, sent) in [("a", original), ("b", forged)] {

@@ -115,3 +115,35 @@ async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a
         assert_eq!(broker.drain(&queue("q")).await, [first(survivor)]);
     }
 }
+
+#[tokio::test]
+async fn repeated_import_with_duplicate_ids_adds_each_message_once_after_a_crash() {
+    async fn import(running: &RunningBroker) -> bool {
+        let transfer = |sequence: u64| {
+            let mut message = Message::text(format!("m{sequence}"));
+            message.headers_mut().message_id =
+                Some(corriere_core::MessageId { producer: "ID:source:1:1".into(), sequence });
+            (message, Some(Arc::<str>::from(sequence.to_string())))
+        };
+        if running.broker.create_destination(&queue("q")).await.is_err() {
+            return false;
+        }
+        let Ok(target) = running.broker.queue("q") else { return false };
+        matches!(or_timeout(target.import_with_ids([1, 2, 2, 3].map(transfer).into())).await, Ok(4))
+    }
+    for step in 1..=500 {
+        let mut env = TestEnv::simulated();
+        let broker = env.start();
+        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        let is_complete = import(&broker).await;
+        let broker =
+            env.restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
+        assert!(import(&broker).await, "step {step}");
+        assert_eq!(broker.drain(&queue("q")).await, first_deliveries(1..=3), "step {step}");
+        broker.stop();
+        if is_complete {
+            return assert!(step > 1, "too few crash points were tested");
+        }
+    }
+    panic!("the import never completed");
+}

@@ -16,9 +16,10 @@ use crate::config::BrokerConfig;
 use crate::internal::{self, DUPLICATE_ID_QUEUE};
 use crate::machine::ids::TransactionKey;
 use crate::producers::{USER_ID, sender, split_user};
-use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+use crate::store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
 
 const MAX_ID_BYTES: usize = 512;
+const IMPORT_USER: &str = "$corriere.import";
 
 /// A duplicate id, and the destination and user within which it must be unique.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +32,7 @@ pub(crate) struct DuplicateKey {
 pub(crate) struct Scope {
     pub(crate) destination: Destination,
     /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids. All
-    /// bridges count as one sender.
+    /// bridges count as one sender, and so do the imports into one queue or subscription.
     user: Box<str>,
 }
 
@@ -53,6 +54,16 @@ impl DuplicateKey {
             sender(message)
         };
         Ok(Some(Self { scope: Scope { destination, user: user.into() }, id: id.into() }))
+    }
+
+    /// Returns the key of a message that is imported into `recipient`, which belongs to `destination`.
+    pub(crate) fn of_import(recipient: &Recipient, destination: Destination, id: Arc<str>) -> Self {
+        let user = match recipient {
+            Recipient::Queue(_) => IMPORT_USER.to_owned(),
+            // The quoted form is unambiguous, and has no line break that would end the user's name in a record.
+            Recipient::Subscription(it) => format!("{IMPORT_USER} {:?} {:?}", it.client_id, it.name),
+        };
+        Self { scope: Scope { destination, user: user.into() }, id }
     }
 
     /// Returns the store operation that persists this key as an empty message (its *record*). The key is
@@ -93,6 +104,7 @@ impl DuplicateKey {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     Write(MessageId),
+    Import,
     Transaction(TransactionKey),
 }
 

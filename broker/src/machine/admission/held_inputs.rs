@@ -7,7 +7,7 @@ use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
 use corriere_core::provider::Command;
 
 use crate::machine::ids::ConnectionKey;
-use crate::machine::io::Input;
+use crate::machine::io::{AdminRequest, Input};
 
 #[derive(Debug, Default)]
 pub(crate) struct HeldInputs {
@@ -28,6 +28,12 @@ impl HeldInputs {
                 (*connection, needs_duplicate_ids(command), matches!(command, Command::Close))
             }
             Input::Disconnected { connection } => (*connection, false, true),
+            Input::Admin { request: AdminRequest::Import(_, messages), .. }
+                if messages.iter().any(|(_, duplicate_id)| duplicate_id.is_some()) =>
+            {
+                self.inputs.push(input);
+                return None;
+            }
             _ => return Some(input),
         };
         if !must_wait && !self.connections.contains(&connection) {

@@ -13,6 +13,7 @@ use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
+use crate::machine::admission::{Claim, DuplicateKey};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -98,16 +99,27 @@ impl Machine {
         &mut self,
         request: RequestId,
         recipient: &Recipient,
-        messages: Vec<Arc<Message>>,
+        messages: Vec<(Arc<Message>, Option<Arc<str>>)>,
     ) -> Result<(), ProviderError> {
-        let (target, subscription) = match recipient {
-            Recipient::Queue(queue) => (self.create_destination(queue)?, None),
+        let (target, subscription, destination) = match recipient {
+            Recipient::Queue(queue) => (self.create_destination(queue)?, None, internal::public_name(queue)),
             Recipient::Subscription(name) => {
                 let queue = self.queue_of(recipient).ok_or_else(|| self.durables.not_found(name))?;
-                (queue.target(), Some(queue.key()))
+                (queue.target(), Some(queue.key()), queue.destination().clone())
             }
         };
-        for mut message in messages {
+        for (mut message, duplicate_id) in messages {
+            let key = duplicate_id.map(|id| DuplicateKey::of_import(recipient, destination.clone(), id));
+            if let Some(key) = &key {
+                if self.duplicate_ids.claim_of(key).is_some() {
+                    break;
+                }
+                if self.is_recent_duplicate_id(key) {
+                    self.count_duplicate_id(key);
+                    self.transfers.count(request, |counts| counts.done += 1);
+                    continue;
+                }
+            }
             if let Recipient::Queue(queue) = recipient
                 && internal::is_internal(queue)
             {
@@ -129,14 +141,28 @@ impl Machine {
                 store_charge: None,
                 _usage: self.destinations.add_incoming(target),
             };
-            match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {
-                Some(append) => {
-                    self.writes.record_transfer(vec![append], OnStored::Import { request, routed });
-                }
-                None => self.complete_import(request, routed),
-            }
+            self.store_import(request, routed, key);
         }
         Ok(())
+    }
+
+    /// Stores an imported message and its duplicate id in one batch.
+    fn store_import(&mut self, request: RequestId, routed: RoutedMessage, key: Option<DuplicateKey>) {
+        let now = self.context.now();
+        let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) else {
+            if let Some(key) = key {
+                self.remember_duplicate_id(key, now, None);
+            }
+            return self.complete_import(request, routed);
+        };
+        let mut operations = vec![append];
+        if let Some(key) = &key {
+            let record = self.cache.next_id();
+            operations.extend(key.to_record(record, now, None));
+            self.duplicate_ids.claim(key.clone(), Claim::Import, Some(record));
+        }
+        let duplicate_key = key.map(Box::new);
+        self.writes.record_transfer(operations, OnStored::Import { request, routed, duplicate_key });
     }
 
     /// Enqueues an imported message. If the target is a durable subscription, the message is added only to

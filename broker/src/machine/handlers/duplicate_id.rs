@@ -30,10 +30,8 @@ impl Machine {
         let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else { return false };
         let own =
             send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
-        let is_recent =
-            |time| self.context.now().since(time) < self.destinations.config().duplicate_id_window;
         match self.duplicate_ids.claim_of(&key) {
-            None if !self.duplicate_ids.accepted_at(&key).is_some_and(is_recent) => return false,
+            None if !self.is_recent_duplicate_id(&key) => return false,
             Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
             // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
             Some(claim) if Some(claim) != own.as_ref() || self.duplicate_ids.is_being_settled(&key) => {
@@ -44,13 +42,22 @@ impl Machine {
             }
             _ => self.confirm(request.id, Ok(Confirmation::Done)),
         }
+        self.count_duplicate_id(&key);
+        true
+    }
+
+    pub(super) fn is_recent_duplicate_id(&self, key: &DuplicateKey) -> bool {
+        let window = self.destinations.config().duplicate_id_window;
+        self.duplicate_ids.accepted_at(key).is_some_and(|time| self.context.now().since(time) < window)
+    }
+
+    pub(super) fn count_duplicate_id(&mut self, key: &DuplicateKey) {
         self.report_discard(&key.scope.destination, DiscardReason::Duplicate);
         if let Some(target) = self.destinations.find(&key.scope.destination)
             && let Some(count) = self.destinations.duplicate_count(target)
         {
             *count += 1;
         }
-        true
     }
 
     /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
@@ -118,7 +125,12 @@ impl Machine {
         }
     }
 
-    fn remember_duplicate_id(&mut self, key: DuplicateKey, time: Timestamp, record: Option<StoredId>) {
+    pub(super) fn remember_duplicate_id(
+        &mut self,
+        key: DuplicateKey,
+        time: Timestamp,
+        record: Option<StoredId>,
+    ) {
         if self.duplicate_ids.is_empty() {
             self.timers.insert(self.context.now().saturating_add(SWEEP_INTERVAL), Timer::ExpireDuplicateIds);
         }

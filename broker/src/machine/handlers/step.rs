@@ -435,10 +435,15 @@ impl Machine {
                     Ok(()) => self.complete_admin_transfer(request, routed, source),
                     Err(_) => self.revert_admin_transfer(request, routed, source),
                 },
-                OnStored::Import { request, routed } => match outcome {
-                    Ok(()) => self.complete_import(request, routed),
-                    Err(_) => self.revert_admin_transfer(request, routed, None),
-                },
+                OnStored::Import { request, routed, duplicate_key } => {
+                    if let Some(key) = duplicate_key {
+                        self.settle_duplicate_id(*key, outcome.is_ok());
+                    }
+                    match outcome {
+                        Ok(()) => self.complete_import(request, routed),
+                        Err(_) => self.revert_admin_transfer(request, routed, None),
+                    }
+                }
                 OnStored::Firing(firing) => self.on_firing_stored(*firing, outcome.is_ok()),
                 OnStored::DuplicateId(key) => self.settle_duplicate_id(key, outcome.is_ok()),
                 OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
