@@ -39,7 +39,7 @@ enum Command {
     Broker(broker::Options),
     /// Validate the broker's configuration and print the effective settings.
     Check(broker::Options),
-    /// Translate an ActiveMQ configuration, and report what would change.
+    /// Translate an ActiveMQ configuration, or move the backlog of a running ActiveMQ.
     Migrate(migrate::Options),
     /// Inspect or change a replicated cluster.
     #[cfg(feature = "replication")]

@@ -63,7 +63,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
             &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
-        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, CONTAINER, FACADE], &[REPLICATION]),
+        "corriere-server" => (&[CORE, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION]),
         "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {

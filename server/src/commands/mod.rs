@@ -5,6 +5,7 @@ pub(crate) mod broker;
 #[cfg(feature = "replication")]
 pub(crate) mod cluster;
 pub(crate) mod destinations;
+mod drain;
 pub(crate) mod export;
 pub(crate) mod messages;
 pub(crate) mod migrate;

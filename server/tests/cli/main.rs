@@ -7,6 +7,7 @@ mod backup;
 #[cfg(feature = "replication")]
 mod cluster;
 mod commands;
+mod drain;
 mod migrate;
 mod server;
 mod store;

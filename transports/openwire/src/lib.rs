@@ -39,6 +39,8 @@ mod fuzzing;
 mod link;
 mod number_map;
 
+#[doc(hidden)]
+pub use client::backlog;
 pub use codec::{
     DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind, FrameDecoder,
     FrameError, Structure, Version, WireFormat, conversion, negotiation, primitive, structures,

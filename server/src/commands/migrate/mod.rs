@@ -1,4 +1,4 @@
-//! The `corriere migrate` command, which translates an `activemq.xml`.
+//! The `corriere migrate` command, which translates an `activemq.xml`. Its `--drain` option is in [`drain`].
 //!
 //! The modules named after parts of that file read what they can translate. `unread` then judges everything else,
 //! so nothing is ignored by accident.
@@ -25,7 +25,7 @@ use tempfile::NamedTempFile;
 
 use self::output::printable;
 use self::translator::{Finding, Severity, Translator};
-use super::Incomplete;
+use super::{Incomplete, drain};
 use crate::terminal::Terminal;
 
 const USERS_FILE: &str = "users.toml";
@@ -33,19 +33,24 @@ const USERS_FILE: &str = "users.toml";
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// ActiveMQ's configuration file. The translation goes to standard output, and the report to standard error.
-    #[arg(value_name = "activemq.xml")]
-    file: PathBuf,
+    #[arg(value_name = "activemq.xml", required_unless_present = "drain", conflicts_with = "drain")]
+    file: Option<PathBuf>,
     /// Value of a `${NAME}` placeholder; may be repeated. Overrides the properties files and the environment.
-    #[arg(short = 'D', value_name = "NAME=VALUE")]
+    #[arg(short = 'D', value_name = "NAME=VALUE", conflicts_with = "drain")]
     define: Vec<String>,
     /// Directory for the users file, passwords and certificates that the configuration refers to.
-    #[arg(long, value_name = "DIR", default_value = ".")]
+    #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "drain")]
     directory: PathBuf,
+    #[command(flatten)]
+    backlog: drain::Options,
 }
 
 impl Options {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
-        translate(&self.file, &self.define, &self.directory, terminal)
+        match &self.file {
+            Some(file) => translate(file, &self.define, &self.directory, terminal),
+            None => self.backlog.run(terminal),
+        }
     }
 }
 

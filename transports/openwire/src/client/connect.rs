@@ -32,6 +32,23 @@ pub(super) async fn connect(
     mut options: ConnectOptions,
     sink: Arc<dyn DeliverySink>,
 ) -> Result<TcpConnection, ProviderError> {
+    let mut link = open_link(address, &mut options).await?;
+    let connection = ConnectionId::from(&options.connection);
+    let client_id = options.client_id.clone();
+    let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
+    if let Some(urls) = send_connection_info(address, &mut link, connection.clone(), options).await? {
+        sink.notify(Event::BrokersListed { urls });
+    }
+    let dialect = Dialect::of(&link.negotiated.properties);
+    let peer = Peer { url: address.to_string(), connection, client_id, dialect };
+    Ok(TcpConnection::start(peer, link, sink, close_timeout))
+}
+
+/// Fetches the current password into `options`, opens the socket and negotiates the wire format.
+pub(super) async fn open_link(
+    address: &Address,
+    options: &mut ConnectOptions,
+) -> Result<Link, ProviderError> {
     options.password = options.current_password().await?;
     let open = async {
         let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
@@ -43,16 +60,7 @@ pub(super) async fn connect(
     };
     let stream =
         step(address, "to connect", Box::pin(open)).await?.map_err(|error| address.unreachable(error))?;
-    let mut link = negotiate(address, stream).await?;
-    let connection = ConnectionId::from(&options.connection);
-    let client_id = options.client_id.clone();
-    let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
-    if let Some(urls) = send_connection_info(address, &mut link, connection.clone(), options).await? {
-        sink.notify(Event::BrokersListed { urls });
-    }
-    let dialect = Dialect::of(&link.negotiated.properties);
-    let peer = Peer { url: address.to_string(), connection, client_id, dialect };
-    Ok(TcpConnection::start(peer, link, sink, close_timeout))
+    negotiate(address, stream).await
 }
 
 async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderError> {

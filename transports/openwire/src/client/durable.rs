@@ -11,7 +11,7 @@ use super::state::{PendingAction, State};
 use crate::codec::structures::{BrokerInfo, BrokerSubscriptionInfo, RemoveSubscriptionInfo};
 
 /// The settings with which a network connector asks ActiveMQ for all of its durable subscriptions.
-const SYNC_DURABLE_SUBSCRIPTIONS: &str =
+pub(super) const SYNC_DURABLE_SUBSCRIPTIONS: &str =
     "syncDurableSubs=true\ndynamicallyIncludedDestinations=[topic://>]\n";
 
 impl State {

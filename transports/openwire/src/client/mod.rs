@@ -38,6 +38,7 @@
 
 mod acks;
 mod address;
+pub mod backlog;
 mod commands;
 mod connect;
 mod connection;
@@ -74,11 +75,15 @@ inventory::submit! { ProviderScheme { scheme: "ssl", open: |address| open("ssl",
 inventory::submit! { ProviderScheme { scheme: "nio+ssl", open: |address| open("nio+ssl", address) } }
 
 fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    Ok(Arc::new(TcpProvider { address: usable_address(scheme, address)? }))
+}
+
+fn usable_address(scheme: &'static str, address: &str) -> Result<Address, ProviderError> {
     let address = Address::parse(scheme, address)?;
     if address.is_tls() && !cfg!(feature = "tls") {
         return Err(address.unreachable("TLS requires the `tls` feature, which is not enabled in this build"));
     }
-    Ok(Arc::new(TcpProvider { address }))
+    Ok(address)
 }
 
 /// A provider that connects to a remote broker over TCP.

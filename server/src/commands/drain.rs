@@ -1,0 +1,394 @@
+//! `corriere migrate --drain`: moves the backlog of a running ActiveMQ into a running Corriere broker.
+//!
+//! Each batch is imported through the admin API, and removed from ActiveMQ once Corriere has stored it. Its duplicate
+//! ids make a repetition harmless, so the command keeps no state of its own. An import bypasses routing, so a message
+//! reaches only the queue or subscription that held it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, IsTerminal};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use corriere_admin::model::{EXPORT_VERSION, ImportResult, MessageData, Record, SubscriptionDefinition};
+use corriere_core::broker_url::split_options;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Clock, ConnectionFactory, Destination, Timestamp};
+use corriere_openwire::backlog::{Reader, Source, Subscription, Survey, Transfer};
+use indicatif::ProgressBar;
+use serde::Serialize;
+use ureq::http::Method;
+
+use super::Incomplete;
+use crate::api::{Api, Endpoint, parse};
+use crate::terminal::{Terminal, progress};
+
+/// Messages can arrive during a pass, as dead letters or from the scheduler. Only a pass that moves nothing proves
+/// that ActiveMQ is empty.
+const MAX_PASSES: u32 = 5;
+/// The time that ActiveMQ gets to notice that the connections of a killed run have ended.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_JOBS_PER_IMPORT: usize = 1_000;
+/// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
+const NETWORK_SUBSCRIPTION_PREFIX: &str = "NC-DS_";
+
+#[derive(Debug, clap::Args)]
+#[group(id = "drain_options")]
+pub(crate) struct Options {
+    /// Move the backlog of the ActiveMQ at this URL into the Corriere broker that --admin names.
+    #[arg(long, value_name = "URL", help_heading = "Backlog")]
+    drain: Option<String>,
+    /// User name on ActiveMQ. The password is read from the `ACTIVEMQ_PASSWORD` variable, or from the terminal.
+    #[arg(long, value_name = "USER", requires = "drain", help_heading = "Backlog")]
+    drain_user: Option<String>,
+    /// Move only this queue, and no subscriptions or scheduled messages. Can be repeated.
+    #[arg(long, value_name = "NAME", requires = "drain", help_heading = "Backlog")]
+    queue: Vec<String>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Options {
+    #[tokio::main]
+    pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
+        let url = self.drain.as_deref().context("pass the URL of ActiveMQ with --drain")?;
+        let mut factory = ConnectionFactory::from_url(url)?;
+        if let Some(user) = &self.drain_user {
+            factory = factory.with_credentials(user, &password(user)?);
+        }
+        if let Some(name) = self.queue.iter().find(|name| is_pattern(name)) {
+            bail!("--queue `{name}`: expected the name of one queue");
+        }
+        let (address, _) = split_options(url);
+        let source = Source::new(address, factory.connect_options())?;
+        let api = self.endpoint.client()?;
+        // An empty import checks the login and the permission before ActiveMQ is touched.
+        import(&api, None, Vec::new())?;
+        terminal.confirm(&format!("remove the messages from {address} and add them to Corriere"))?;
+
+        let bar = progress("Draining", None);
+        let mut drain = Drain { source, api, only: self.queue, bar, rows: BTreeMap::new() };
+        let result = Box::pin(drain.run()).await;
+        drain.bar.finish_and_clear();
+        let rows: Vec<Row> =
+            drain.rows.into_values().filter(|it| it.moved > 0 || it.left_behind.is_some()).collect();
+        terminal.table(&rows, &["SOURCE", "MOVED", "LEFT BEHIND"], |row| {
+            vec![row.source.clone(), row.moved.to_string(), row.left_behind.clone().unwrap_or_default()]
+        })?;
+        result.context("the drain has stopped; run the command again to resume it")?;
+        if rows.iter().any(|row| row.left_behind.is_some()) {
+            let advice = "ActiveMQ is not empty; remove the causes and run the command again";
+            return Err(Incomplete(advice.to_owned()).into());
+        }
+        Ok(())
+    }
+}
+
+fn password(user: &str) -> Result<String> {
+    if let Ok(password) = std::env::var("ACTIVEMQ_PASSWORD") {
+        return Ok(password);
+    }
+    ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set ACTIVEMQ_PASSWORD");
+    Ok(rpassword::prompt_password(format!("Password for {user} on ActiveMQ: "))?)
+}
+
+/// Returns whether a consumer of the queue `name` would receive the messages of other queues.
+fn is_pattern(name: &str) -> bool {
+    name.contains(',') || name.split('.').any(|segment| matches!(segment, "*" | ">"))
+}
+
+/// A part of the backlog, in the order of the report.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Schedules,
+    Subscriptions,
+    Subscription(Subscription),
+    Queue(Arc<str>),
+    Transactions,
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Schedules => f.write_str("scheduled messages"),
+            Self::Subscriptions => f.write_str("durable subscriptions"),
+            Self::Subscription(it) => write!(f, "subscription {} of {}", it.name, it.client_id),
+            Self::Queue(name) => write!(f, "queue://{name}"),
+            Self::Transactions => f.write_str("XA transactions"),
+        }
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Row {
+    source: String,
+    /// The number of messages that Corriere has confirmed, including those that it already had.
+    moved: u64,
+    /// Why the latest pass has left something on ActiveMQ.
+    left_behind: Option<String>,
+    #[serde(skip)]
+    moved_in_pass: bool,
+    /// Whether the queue or subscription exists on Corriere.
+    #[serde(skip)]
+    is_created: bool,
+}
+
+struct Drain {
+    source: Source,
+    api: Api,
+    /// The queues to which the user has limited the drain.
+    only: Vec<String>,
+    bar: ProgressBar,
+    rows: BTreeMap<Part, Row>,
+}
+
+impl Drain {
+    async fn run(&mut self) -> Result<()> {
+        for pass in 1..=MAX_PASSES {
+            for row in self.rows.values_mut() {
+                (row.left_behind, row.moved_in_pass) = (None, false);
+            }
+            self.pass().await?;
+            if self.rows.values().any(|row| row.moved_in_pass) {
+                continue;
+            }
+            if pass > 1 || self.rows.values().all(|row| row.left_behind.is_none()) {
+                return Ok(());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        for row in self.rows.values_mut().filter(|row| row.moved_in_pass) {
+            row.left_behind
+                .get_or_insert_with(|| "messages are still arriving: stop the producers".to_owned());
+        }
+        Ok(())
+    }
+
+    async fn pass(&mut self) -> Result<()> {
+        // Schedules come first, and queues last, because each can add messages to the later parts.
+        if self.only.is_empty() {
+            // Nothing is moved if the broker cannot be surveyed.
+            self.survey().await?;
+            let result = self.move_schedules().await;
+            self.record(&Part::Schedules, result)?;
+            let result = self.move_subscriptions().await;
+            self.record(&Part::Subscriptions, result)?;
+        }
+        let survey = self.survey().await?;
+        let mut queues = survey.queues.clone();
+        if !self.only.is_empty() {
+            queues = self.only.iter().map(|name| name.as_str().into()).collect();
+        }
+        queues.sort();
+        // A wildcard consumer can leave a queue with its name.
+        for name in queues.into_iter().filter(|name| !is_pattern(name)) {
+            let result = self.move_queue(&name, &survey).await;
+            self.record(&Part::Queue(name), result)?;
+        }
+        let result = self.check_transactions().await;
+        self.record(&Part::Transactions, result)
+    }
+
+    async fn survey(&self) -> Result<Survey> {
+        if let Some(survey) = self.source.survey().await.context("cannot read ActiveMQ's advisories")? {
+            return Ok(survey);
+        }
+        ensure!(
+            !self.only.is_empty(),
+            "ActiveMQ does not list its queues: enable `advisorySupport`, or name each queue with --queue"
+        );
+        Ok(Survey { time: Clock::system().now(), ..Survey::default() })
+    }
+
+    fn row(&mut self, part: &Part) -> &mut Row {
+        self.rows.entry(part.clone()).or_insert_with(|| Row { source: part.to_string(), ..Row::default() })
+    }
+
+    /// Notes why `part` is incomplete. Fails instead if a broker is unreachable, because every other part would too.
+    fn record(&mut self, part: &Part, result: Result<()>) -> Result<()> {
+        let Err(error) = result else { return Ok(()) };
+        let is_unreachable = match error.downcast_ref::<ProviderError>() {
+            Some(error) => error.ends_connection() || matches!(error, ProviderError::Unreachable { .. }),
+            None => error.is::<ureq::Error>(),
+        };
+        if is_unreachable {
+            return Err(error);
+        }
+        self.row(part).left_behind = Some(format!("{error:#}"));
+        Ok(())
+    }
+
+    async fn check_transactions(&self) -> Result<()> {
+        let prepared = self.source.prepared_transactions().await?;
+        if let Some(first) = prepared.first() {
+            bail!("{} prepared, such as {first}: let the transaction manager complete them", prepared.len());
+        }
+        Ok(())
+    }
+
+    async fn move_queue(&mut self, name: &Arc<str>, survey: &Survey) -> Result<()> {
+        let (part, section) = (Part::Queue(Arc::clone(name)), Record::Queue { name: str::to_owned(name) });
+        let mut reader = self.source.queue(name).await?;
+        let result = match Destination::queue(name) {
+            Ok(queue) if queue.name() == &**name => {
+                if survey.consumed.iter().any(|consumed| consumed.includes(&queue)) {
+                    self.create(&part, &section)?;
+                    expect_empty(&mut reader, "the queue has active consumers").await
+                } else {
+                    self.move_messages(&mut reader, &part, &section, survey.time).await
+                }
+            }
+            _ => expect_empty(&mut reader, "the name is not valid in Corriere").await,
+        };
+        reader.close().await;
+        result
+    }
+
+    async fn move_subscriptions(&mut self) -> Result<()> {
+        let survey = self.survey().await?;
+        for subscription in self.source.subscriptions().await? {
+            let result = self.move_subscription(&subscription, &survey).await;
+            self.record(&Part::Subscription(subscription), result)?;
+        }
+        Ok(())
+    }
+
+    async fn move_subscription(&mut self, subscription: &Subscription, survey: &Survey) -> Result<()> {
+        // A connector with link stealing would disconnect the client instead of rejecting the login.
+        ensure!(!survey.client_ids.contains(&subscription.client_id), "the subscriber is connected");
+        let selector = subscription.selector.as_deref().filter(|selector| !selector.trim().is_empty());
+        let section = Record::Subscription(SubscriptionDefinition {
+            client_id: str::to_owned(&subscription.client_id),
+            name: str::to_owned(&subscription.name),
+            topic: str::to_owned(&subscription.topic),
+            selector: selector.map(str::to_owned),
+            no_local: subscription.no_local,
+        });
+        let mut reader = self.source.subscription(subscription).await?;
+        let result = if subscription.name.starts_with(NETWORK_SUBSCRIPTION_PREFIX) {
+            expect_empty(&mut reader, "a network connector has not forwarded its messages").await
+        } else {
+            let part = Part::Subscription(subscription.clone());
+            self.move_messages(&mut reader, &part, &section, survey.time).await
+        };
+        reader.close().await;
+        result
+    }
+
+    /// Creates the queue or subscription even if it is empty, because it must receive what is published from now on.
+    fn create(&mut self, part: &Part, section: &Record) -> Result<()> {
+        if !self.row(part).is_created {
+            import(&self.api, Some(section), Vec::new())?;
+            self.row(part).is_created = true;
+        }
+        Ok(())
+    }
+
+    /// Moves messages until the source is empty, or until only messages that arrived after `start` follow.
+    async fn move_messages(
+        &mut self,
+        reader: &mut Reader,
+        part: &Part,
+        section: &Record,
+        start: Timestamp,
+    ) -> Result<()> {
+        self.create(part, section)?;
+        while !reader.is_empty().await? {
+            let (mut has_moved, mut omission) = (false, None);
+            loop {
+                let batch = reader.next_batch().await?;
+                omission = omission.or(batch.omission);
+                if batch.transfers.is_empty() {
+                    break;
+                }
+                self.store(part, section, batch.transfers)?;
+                reader.acknowledge();
+                has_moved = true;
+                if reader.batch_arrival() > start {
+                    return Ok(reader.pause().await?);
+                }
+            }
+            if !has_moved {
+                // The last messages may have expired.
+                let reason =
+                    omission.as_deref().unwrap_or("ActiveMQ does not dispatch the remaining messages");
+                return expect_empty(reader, reason).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn move_schedules(&mut self) -> Result<()> {
+        let Some(mut scheduler) = self.source.scheduler().await? else { return Ok(()) };
+        let mut omission = None;
+        while let Some(batch) = scheduler.next_batch().await? {
+            omission = omission.or(batch.omission);
+            let mut by_destination = BTreeMap::<String, Vec<Transfer>>::new();
+            for job in batch.transfers {
+                let destination =
+                    job.message.headers().destination.as_ref().context("a job has no destination")?;
+                by_destination.entry(destination.to_string()).or_default().push(job);
+            }
+            for (destination, mut jobs) in by_destination {
+                let section = Record::Scheduled { destination };
+                while !jobs.is_empty() {
+                    let chunk: Vec<_> = jobs.drain(..jobs.len().min(MAX_JOBS_PER_IMPORT)).collect();
+                    let ids: Vec<_> = chunk.iter().map(|job| job.duplicate_id.clone()).collect();
+                    match self.store(&Part::Schedules, &section, chunk) {
+                        Ok(()) => scheduler.remove(&ids).await?,
+                        Err(error) if error.is::<ureq::Error>() => return Err(error),
+                        Err(error) => omission = Some(format!("{error:#}")),
+                    }
+                }
+            }
+        }
+        let left = scheduler.finish().await?;
+        let unlisted = "ActiveMQ does not list a job whose time to live has passed since it was sent";
+        ensure!(left == 0, "{left} job(s); {}", omission.as_deref().unwrap_or(unlisted));
+        Ok(())
+    }
+
+    fn store(&mut self, part: &Part, section: &Record, transfers: Vec<Transfer>) -> Result<()> {
+        let count = transfers.len() as u64;
+        import(&self.api, Some(section), transfers)?;
+        let row = self.row(part);
+        (row.moved, row.moved_in_pass) = (row.moved + count, true);
+        let status = format!("{} from {}", row.moved, row.source.escape_debug());
+        self.bar.inc(count);
+        self.bar.set_message(format!("Moved {} messages, {status}", self.bar.position()));
+        Ok(())
+    }
+}
+
+async fn expect_empty(reader: &mut Reader, reason: &str) -> Result<()> {
+    ensure!(reader.is_empty().await?, "{reason}");
+    Ok(())
+}
+
+/// Imports `transfers` into the queue, subscription or schedule that `section` declares, and waits until they are stored.
+fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Result<()> {
+    let messages = transfers.len() as u64;
+    let mut body = Vec::new();
+    let mut add = |record: &Record| -> Result<()> {
+        serde_json::to_writer(&mut body, record)?;
+        body.push(b'\n');
+        Ok(())
+    };
+    add(&Record::Header {
+        version: EXPORT_VERSION,
+        broker: "ActiveMQ".to_owned(),
+        time: Clock::system().now().0,
+    })?;
+    if let Some(section) = section {
+        add(section)?;
+    }
+    for Transfer { duplicate_id, message } in transfers {
+        add(&Record::Transfer { duplicate_id, message: Box::new(MessageData::from(&message)) })?;
+    }
+    add(&Record::End { messages })?;
+    let result: ImportResult =
+        parse(api.request(Method::POST, "import", body).context("cannot import into Corriere")?)?;
+    ensure!(result.messages == messages, "Corriere has confirmed {} of {messages} messages", result.messages);
+    Ok(())
+}
