@@ -20,6 +20,7 @@ mod jackson;
 mod java;
 mod login;
 mod matrix;
+mod mqtt;
 mod programs;
 mod security;
 mod selectors;

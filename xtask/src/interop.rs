@@ -43,6 +43,9 @@ const PACKAGES: &[(&str, &str)] = &[
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("slapd", "test -x /usr/sbin/slapd"),
     ("ldap-utils", "command -v ldapmodify"),
+    ("mosquitto", "test -x /usr/sbin/mosquitto"),
+    ("mosquitto-clients", "command -v mosquitto_rr"),
+    ("python3-paho-mqtt", "/usr/bin/python3 -c 'import paho.mqtt'"),
     ("npm", "npm --version"),
     // Building and testing the Debian package.
     ("adduser", "test -x /usr/sbin/adduser"),

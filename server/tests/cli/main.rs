@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod drain;
 mod migrate;
+mod mqtt;
 mod server;
 mod store;
 mod support;

@@ -42,6 +42,8 @@ pub(crate) struct Server {
     process: Child,
     directory: PathBuf,
     pub(crate) url: String,
+    /// The URLs of all listeners, starting with `url`.
+    pub(crate) urls: Vec<String>,
     admin: String,
 }
 
@@ -55,7 +57,8 @@ impl Server {
         let line = line.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(log).unwrap())).unwrap();
         let urls: Value = serde_json::from_str(&line).unwrap();
         let [url, admin] = [&urls["listen"][0], &urls["admin"]].map(|url| url.as_str().unwrap().to_owned());
-        Self { process, directory: directory.to_owned(), url, admin }
+        let urls = serde_json::from_value(urls["listen"].clone()).unwrap();
+        Self { process, directory: directory.to_owned(), url, urls, admin }
     }
 
     pub(crate) fn command(&self, arguments: &str) -> Command {

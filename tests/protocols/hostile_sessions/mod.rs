@@ -16,6 +16,7 @@ mod amqp;
 mod attacks;
 mod discovery;
 mod http;
+mod mqtt;
 mod openwire;
 mod stomp;
 mod xmpp;
@@ -76,12 +77,13 @@ struct ProtocolKind {
     new: fn(Identity) -> Box<dyn Protocol>,
 }
 
-const PROTOCOLS: [ProtocolKind; 9] = [
+const PROTOCOLS: [ProtocolKind; 10] = [
     ProtocolKind { name: "openwire", has_temporary_destinations: true, new: openwire::new },
     ProtocolKind { name: "udp", has_temporary_destinations: true, new: openwire::new },
     ProtocolKind { name: "stomp", has_temporary_destinations: true, new: stomp::new },
     ProtocolKind { name: "websocket", has_temporary_destinations: true, new: stomp::over_websocket },
     ProtocolKind { name: "amqp", has_temporary_destinations: true, new: amqp::new },
+    ProtocolKind { name: "mqtt", has_temporary_destinations: false, new: mqtt::new },
     ProtocolKind { name: "xmpp", has_temporary_destinations: false, new: xmpp::new },
     ProtocolKind { name: "ajax", has_temporary_destinations: false, new: http::ajax },
     ProtocolKind { name: "rest", has_temporary_destinations: false, new: http::rest },
@@ -93,7 +95,7 @@ struct Client {
     protocol: Box<dyn Protocol>,
     writer: OwnedWriteHalf,
     /// The socket's input, if the client never reads it.
-    _unread: Option<OwnedReadHalf>,
+    unread: Option<OwnedReadHalf>,
     /// The task that discards the input. It ends when the client is dropped.
     _reading: JoinSet<()>,
 }
@@ -132,10 +134,10 @@ impl Client {
         let (mut reader, writer) = socket.into_split();
         let mut reading = JoinSet::new();
         if !reads {
-            return Ok(Self { protocol, writer, _unread: Some(reader), _reading: reading });
+            return Ok(Self { protocol, writer, unread: Some(reader), _reading: reading });
         }
         reading.spawn(async move { drop(io::copy(&mut reader, &mut io::sink()).await) });
-        Ok(Self { protocol, writer, _unread: None, _reading: reading })
+        Ok(Self { protocol, writer, unread: None, _reading: reading })
     }
 
     /// Writes `actions` without waiting for any response.
@@ -208,9 +210,9 @@ impl Bystander {
 
         // UDP clients share one socket buffer, so a flood may disconnect them. It must not affect TCP clients.
         let kind = if kind.name == "udp" { PROTOCOLS[0] } else { kind };
-        // XMPP reaches only topics.
+        // These clients reach only topics.
         let mut subscriber = None;
-        if kind.name == "xmpp" {
+        if matches!(kind.name, "mqtt" | "xmpp") {
             let topic = Destination::topic(Self::QUEUE).unwrap();
             subscriber = Some(check("subscribe", self.session.create_consumer(&topic)).await);
         }
@@ -236,13 +238,23 @@ async fn check<T, E: std::fmt::Display>(task: &str, result: impl Future<Output =
 /// effect, because an attacker ignores all errors.
 async fn calibrate(app: &Application, kind: ProtocolKind) {
     let (broker, name) = (app.broker().unwrap(), format!("eve.calibration.{}", kind.name));
-    let mut client = or_timeout(Client::connect(app, kind, "eve", true)).await.unwrap();
+    let mut client = or_timeout(Client::connect(app, kind, "eve", kind.name != "mqtt")).await.unwrap();
     let send = |property: &str| {
         let properties = vec![("p", property.to_owned())];
         Action::Send(Outgoing { properties, ..Outgoing::to(Place::queue(&name)) })
     };
     let subscribe =
         |to| Action::Subscribe { to, selector: Some("p LIKE '%b%'".to_owned()), is_durable: false };
+    if kind.name == "mqtt" {
+        // The broker does not list a session's filters as consumers, so the client reads its own message.
+        let plain = Action::Subscribe { to: Place::queue(&name), selector: None, is_durable: false };
+        client.pipeline([plain, send("calibrated")]).await.unwrap();
+        let (reader, mut input) = (client.unread.as_mut().unwrap(), Vec::<u8>::new());
+        while !String::from_utf8_lossy(&input).contains("calibrated") {
+            assert_ne!(or_timeout(reader.read_buf(&mut input)).await.unwrap(), 0, "mqtt was disconnected");
+        }
+        return;
+    }
     if kind.name == "xmpp" {
         // XMPP has neither queues nor selectors.
         let topic = Destination::topic(&name).unwrap();

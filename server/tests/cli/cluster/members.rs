@@ -41,6 +41,7 @@ pub(super) struct Members {
 pub(super) struct Ports {
     replication: u16,
     clients: u16,
+    pub(super) mqtt: u16,
     pub(super) admin: u16,
     pub(super) management: u16,
 }
@@ -50,6 +51,7 @@ impl Members {
         let ports = |_| Ports {
             replication: free_port(),
             clients: free_port(),
+            mqtt: free_port(),
             admin: free_port(),
             management: free_port(),
         };
@@ -113,6 +115,7 @@ impl Members {
             "--admin",
             &format!("127.0.0.1:{}", ports.admin),
         ]);
+        command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
         command.args((0..self.ports.len()).map(|it| format!("--member={}={}", NAMES[it], self.address(it))));
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);

@@ -65,6 +65,20 @@ fn rolling_restart_fails_no_send_and_only_the_leader_is_ready() {
 }
 
 #[test]
+fn mqtt_session_and_exactly_once_delivery_survive_a_takeover() {
+    let mut members = Members::new(3, None);
+    members.start_all();
+    let addresses = Vec::from_iter(members.ports.iter().map(|ports| format!("127.0.0.1:{}", ports.mqtt)));
+    crate::mqtt::check_exactly_once(&addresses, || {
+        // The killed leader stays down until the next crash, so another member has to take over.
+        members.start_all();
+        let leader = members.settle();
+        members.kill(leader);
+        addresses.clone()
+    });
+}
+
+#[test]
 fn operator_changes_the_members_and_promotes_a_survivor() {
     let mut members = Members::new(2, None);
     members.start_all();
