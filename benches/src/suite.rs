@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// The result field that rows and charts show by default.
 pub(crate) const THROUGHPUT: &str = "msgs_per_s";
 /// The words that mark a command as a measurement of another broker or client.
-const PEERS: &[&str] = &["activemq", "nats", "rabbitmq", "ramqp", "ruststream", "spring"];
+const PEERS: &[&str] = &["activemq", "mosquitto", "nats", "rabbitmq", "ramqp", "ruststream", "spring"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -96,12 +96,13 @@ impl Section {
         rows.chain(charts).chain(self.ratios.clone()).collect()
     }
 
-    /// Removes the charts, every measurement of another broker or client, and the clusters, which the stand-in
-    /// server cannot form.
+    /// Removes the charts, every measurement of another broker or client, and the clusters and MQTT, which
+    /// the stand-in server lacks.
     pub(crate) fn keep_only_corriere(&mut self) {
         let is_peer = |command: &String| command.split(' ').any(|word| PEERS.contains(&word));
         self.charts.clear();
         self.rows.retain(|row| !is_peer(&row.ours) && !row.ours.starts_with("cluster "));
+        self.rows.retain(|row| !row.ours.contains("mqtt"));
         for row in &mut self.rows {
             if row.baselines.iter().any(is_peer) {
                 row.baselines.clear();

@@ -30,6 +30,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-context-java", "test -e /usr/share/java/spring3-context.jar"),
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
+    ("libmqtt-client-java", "test -e /usr/share/java/mqtt-client.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
     ("libcommons-dbcp2-java", "test -e /usr/share/java/commons-dbcp2.jar"),
     ("libcommons-pool2-java", "test -e /usr/share/java/commons-pool2.jar"),
@@ -97,12 +98,12 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         .context("the provider suite failed on RabbitMQ 4")
 }
 
-/// Installs the JDK, ActiveMQ, Spring, PostgreSQL and RabbitMQ if they are missing.
+/// Installs the JDK, ActiveMQ, Spring, Mosquitto, PostgreSQL and RabbitMQ if they are missing.
 pub(crate) fn install_for_benchmarks(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {
         package.ends_with("-java")
             || package.contains("-jdk")
-            || matches!(package, "postgresql" | "rabbitmq-server")
+            || matches!(package, "mosquitto" | "postgresql" | "rabbitmq-server")
     })
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::options::{Client, Load, ServerKind};
 use super::programs::{self, Server};
-use super::{framework, stomp};
+use super::{framework, mqtt, stomp};
 use crate::databases::Database;
 use crate::process::run_for_json;
 
@@ -20,6 +20,7 @@ const STORE_WARM_UP_SECONDS: f64 = 2.0;
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let scheme = match load.client {
         Client::Stomp => "stomp",
+        Client::Mqtt => "mqtt",
         Client::Ramqp => "amqp",
         _ if load.safeguards.tls => "ssl",
         _ => "tcp",
@@ -44,6 +45,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let mut command = match load.client {
         Client::Corriere => return framework::measure(&load, directory).await,
         Client::Stomp => return stomp::measure(&load).await,
+        Client::Mqtt => return mqtt::measure(&load).await,
         Client::Spring => programs::java(directory)?,
         Client::Ramqp => programs::rust_peer("ramqp")?,
         Client::Ruststream => programs::rust_peer("ruststream")?,

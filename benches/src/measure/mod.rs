@@ -5,6 +5,7 @@ mod broker;
 mod cluster;
 mod framework;
 mod load;
+mod mqtt;
 mod nats;
 mod options;
 mod outbox;
@@ -111,6 +112,9 @@ pub(crate) enum Workload {
     Cluster(cluster::Scenario),
     /// Measure the server's memory use with idle connections.
     Connections(server::Connections),
+    /// Measure the server's memory use with MQTT clients.
+    #[command(subcommand)]
+    Mqtt(mqtt::Memory),
     /// Measure the memory that the server retains after a burst of large messages.
     Burst,
     /// Measure how much an open web console reduces the broker's throughput.
@@ -158,6 +162,7 @@ impl Workload {
             Self::Takeover { server } => takeover::measure(server, directory).await,
             Self::Cluster(scenario) => scenario.measure(directory).await,
             Self::Connections(options) => server::connections(&options, directory).await,
+            Self::Mqtt(scenario) => scenario.measure(directory).await,
             Self::Burst => server::burst(directory).await,
             Self::Console => server::console(directory).await,
             Self::Crash => server::crash(directory).await,

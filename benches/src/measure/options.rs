@@ -11,12 +11,14 @@ pub(crate) enum Client {
     Ramqp,
     Ruststream,
     Stomp,
+    Mqtt,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ServerKind {
     Corriere,
     Activemq,
+    Mosquitto,
     Ramqp,
 }
 

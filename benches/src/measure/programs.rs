@@ -22,7 +22,7 @@ const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store active
     activemq-jaas activemq-stomp hawtbuf hawtbuf-proto geronimo-jms_1.1_spec geronimo-jta-1.2-spec geronimo-j2ee-management-1.1-spec \
     slf4j-api slf4j-nop jcl-over-slf4j commons-net jackson-core jackson-databind jackson-annotations spring3-core \
     spring3-beans spring3-context spring3-aop spring3-expression spring3-transaction spring3-messaging spring3-jms \
-    activemq-jdbc-store commons-dbcp2 commons-pool2 postgresql";
+    activemq-jdbc-store commons-dbcp2 commons-pool2 postgresql activemq-mqtt mqtt-client hawtdispatch hawtdispatch-transport";
 
 /// A persistent broker that runs in a child process and listens on a loopback port.
 #[derive(Debug)]
@@ -53,6 +53,7 @@ impl Server {
         let mut command = match kind {
             ServerKind::Corriere => Command::new(corriere_server()?),
             ServerKind::Activemq => java(directory)?,
+            ServerKind::Mosquitto => Command::new("/usr/sbin/mosquitto"),
             ServerKind::Ramqp => ramqp_broker()?,
         };
         match kind {
@@ -60,6 +61,14 @@ impl Server {
                 .args(["broker", "--listen", &url, "--admin", &admin.to_string(), "--data"])
                 .arg(directory),
             ServerKind::Activemq => command.args(["--persistent", &format!("--serve={url}")]),
+            ServerKind::Mosquitto => {
+                ensure!(scheme == "mqtt", "Mosquitto requires `--client mqtt`");
+                // By default, Mosquitto drops messages once a subscriber is 1,000 behind.
+                let settings = "allow_anonymous true\nmax_queued_messages 0\nlog_dest none\n";
+                let file = directory.join("mosquitto.conf");
+                fs::write(&file, format!("listener {} {}\n{settings}", address.port(), address.ip()))?;
+                command.arg("-c").arg(file)
+            }
             ServerKind::Ramqp => {
                 command.args(["--listen", &address.to_string(), "--data-dir"]).arg(directory)
             }

@@ -17,7 +17,7 @@ use super::programs::Server;
 use crate::process::{Background, memory_mib, run_for_json};
 
 /// How long to wait before measuring the memory use of a new server.
-const IDLE_TIME: Duration = Duration::from_secs(3);
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(3);
 /// How long to wait before measuring memory use, so that the server can return unused memory to the operating
 /// system.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
@@ -25,7 +25,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 const CONSOLE_REQUESTS: &[&str] =
     &["overview", "queues/backlog", "history?destination=backlog", "consumers?destination=backlog"];
 
-async fn resident_mib_after(delay: Duration, server: &Server) -> Result<f64> {
+pub(super) async fn resident_mib_after(delay: Duration, server: &Server) -> Result<f64> {
     sleep(delay).await;
     memory_mib(server.process.0.id(), "VmRSS")
 }
