@@ -9,7 +9,7 @@ use crate::support::Server;
 
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
-/// `PUBLISH` with QoS 2.
+/// `PUBLISH` with `QoS` 2.
 const PUBLISH: u8 = 0x34;
 const DUPLICATE: u8 = 0x08;
 const PUBREC: u8 = 0x50;
@@ -83,7 +83,7 @@ fn release(addresses: &[String]) {
     });
 }
 
-/// The receiving side of QoS 2, which recognises a repetition only by its packet id.
+/// The receiving side of `QoS` 2, which recognises a repetition only by its packet id.
 #[derive(Default)]
 struct Subscriber {
     unreleased: BTreeSet<Vec<u8>>,

@@ -183,7 +183,7 @@ async fn assert_mailbox(running: &RunningBroker, client: &Client) {
     // The delay of the will began before the restart, and half of it is left.
     let watcher = running.consumer(Auto, &topic("wills")).await;
     running.clock.advance(5 * MINUTE);
-    assert_eq!(text(&next(&watcher).await), "gone");
+    assert_eq!(text(next(&watcher).await.message()), "gone");
 
     send(client, topic("alerts.b"), "later alert", None).await;
     let device = Client::connect(running, Some("device")).await;
