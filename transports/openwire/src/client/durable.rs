@@ -73,7 +73,8 @@ impl State {
             ProviderError::Remote {
                 exception: ProviderError::CLIENT_SIDE.to_owned(),
                 reason:
-                    "the broker did not list its durable subscriptions, which needs ActiveMQ 5.14 or later"
+                    "the broker did not list its durable subscriptions: ActiveMQ cannot before version 5.14, \
+                         and recent versions ignore the request after the login"
                         .to_owned(),
             }
         })
