@@ -63,6 +63,7 @@ discard_reasons! {
     SendFailed, "send_failed", WARN, "a send failed, and its sender was not waiting for the result";
     Application, "application", DEBUG, "the consumer chose to discard the message";
     UnroutableReply, "unroutable_reply", DEBUG, "the reply had no destination, or no request was waiting for it";
+    NotRetained, "not_retained", WARN, "the message was published, but its topic had no room to retain it";
 }
 
 static TOTALS: [AtomicU64; DiscardReason::ALL.len()] = [const { AtomicU64::new(0) }; _];

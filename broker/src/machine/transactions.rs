@@ -133,6 +133,10 @@ impl Transaction {
         &self.work.sends
     }
 
+    pub(crate) fn sends_mut(&mut self) -> &mut UncommittedSends {
+        &mut self.work.sends
+    }
+
     pub(crate) fn add_ack(&mut self, ack: TransactedAck) {
         self.work.acks.push(ack);
         self.count_messages(1);

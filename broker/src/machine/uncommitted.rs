@@ -11,7 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::MessageId;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Message, MessageId};
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};
@@ -28,6 +29,8 @@ pub(crate) struct UncommittedSend {
     /// Whether `routed.copies` includes the non-durable subscriptions of the topic. `routed.message` then has
     /// a body only if the topic will retain it.
     pub(crate) is_bound: bool,
+    /// Whether the message asks to be retained, but has lost its body for lack of memory.
+    pub(crate) is_unretained: bool,
     /// The number of copies that go to the store. They come first.
     stored_copies: usize,
     is_being_stored: bool,
@@ -60,6 +63,13 @@ pub(crate) struct CopyKey {
     pub(crate) id: StoredId,
 }
 
+/// Bound sends that stay in memory because their topic will retain them.
+#[derive(Debug, Default)]
+struct KeptSends {
+    indexes: BTreeSet<usize>,
+    bytes: u64,
+}
+
 /// The sends of one transaction, in ascending order of store id.
 #[derive(Debug, Default)]
 pub(crate) struct UncommittedSends {
@@ -74,9 +84,12 @@ pub(crate) struct UncommittedSends {
     next_to_bind: usize,
     /// The first send that [`Self::spill_next`] has not visited. It is at most `next_to_bind`.
     next_to_spill: usize,
-    /// The bound sends that stay in memory because their topic will retain them.
-    retained: BTreeSet<usize>,
-    retained_bytes: u64,
+    /// The sends that a policy retains, and those that have the retain property.
+    recent: KeptSends,
+    flagged: KeptSends,
+    /// The size of the latest message with the retain property for each topic, including blocked sends, and the sum.
+    reserved: BTreeMap<Arc<str>, u64>,
+    reserved_bytes: u64,
     /// The latest retained sends of each topic, separately for those with and without the retain property.
     retained_by_topic: BTreeMap<(Target, bool), VecDeque<usize>>,
 }
@@ -88,7 +101,14 @@ impl UncommittedSends {
         let is_being_stored = id.is_some();
         let stored_copies = if is_being_stored { routed.copies.len().max(1) } else { 0 };
         self.storing_count += usize::from(is_being_stored);
-        let send = UncommittedSend { routed, id, is_bound: false, stored_copies, is_being_stored };
+        let send = UncommittedSend {
+            routed,
+            id,
+            is_bound: false,
+            is_unretained: false,
+            stored_copies,
+            is_being_stored,
+        };
         let needs_eviction = send.needs_eviction();
         self.sends.push(send);
         needs_eviction
@@ -96,8 +116,38 @@ impl UncommittedSends {
 
     /// Adds a send of a prepared transaction that was found in the store.
     pub(crate) fn push_recovered(&mut self, routed: RoutedMessage, id: Option<MessageId>) {
-        let send = UncommittedSend { routed, id, is_bound: false, stored_copies: 1, is_being_stored: false };
+        let send = UncommittedSend {
+            routed,
+            id,
+            is_bound: false,
+            is_unretained: false,
+            stored_copies: 1,
+            is_being_stored: false,
+        };
         self.sends.push(send);
+    }
+
+    /// Reserves the memory that keeps `message`, which has the retain property, until `topic` retains it. Fails if
+    /// the transaction would need more than `budget_bytes`.
+    pub(crate) fn reserve_retained(
+        &mut self,
+        topic: &Destination,
+        message: &Message,
+        budget_bytes: u64,
+    ) -> Result<(), ProviderError> {
+        let size = (topic.name().len() + message.size()) as u64;
+        let replaced = self.reserved.get(topic.name()).copied().unwrap_or(0);
+        let total = self.reserved_bytes - replaced + size;
+        if total > budget_bytes {
+            let reason = format!(
+                "cannot retain the message for {topic}: one transaction can retain {budget_bytes} bytes, an \
+                 eighth of `broker.memory_limit`"
+            );
+            return Err(ProviderError::QuotaExceeded { reason });
+        }
+        self.reserved.insert(topic.shared_name(), size);
+        self.reserved_bytes = total;
+        Ok(())
     }
 
     /// Records that the latest sends use `bytes` of memory together.
@@ -216,27 +266,38 @@ impl UncommittedSends {
             Some(_) if is_flagged => 1,
             Some(name) => destinations.limits(name, Some(target)).retained_messages as usize,
         };
-        self.retained.insert(index);
-        self.retained_bytes += routed.message.size();
+        let size = routed.message.size();
+        let kept = self.kept(is_flagged);
+        kept.indexes.insert(index);
+        kept.bytes += size;
         let latest = self.retained_by_topic.entry((target, is_flagged)).or_default();
         latest.push_back(index);
         if latest.len() > capacity
             && let Some(displaced) = latest.pop_front()
         {
-            self.stop_retaining(displaced, cache);
+            self.stop_retaining(displaced, is_flagged, cache);
+            self.sends[displaced].is_unretained = false;
         }
-        while self.retained_bytes > retained.budget_bytes()
-            && let Some(&oldest) = self.retained.first()
+        // Only bridged and forwarded messages, which reserve nothing, can exceed the overdraft.
+        let limit = if is_flagged { retained.overdraft_bytes() } else { retained.budget_bytes() };
+        while self.kept(is_flagged).bytes > limit
+            && let Some(oldest) = self.kept(is_flagged).indexes.first().copied()
         {
-            self.stop_retaining(oldest, cache);
+            self.stop_retaining(oldest, is_flagged, cache);
+            self.sends[oldest].is_unretained = is_flagged;
         }
         true
     }
 
-    fn stop_retaining(&mut self, index: usize, cache: &mut MessageCache) {
-        if self.retained.remove(&index) {
+    fn kept(&mut self, is_flagged: bool) -> &mut KeptSends {
+        if is_flagged { &mut self.flagged } else { &mut self.recent }
+    }
+
+    fn stop_retaining(&mut self, index: usize, is_flagged: bool, cache: &mut MessageCache) {
+        if self.kept(is_flagged).indexes.remove(&index) {
+            let size = self.sends[index].routed.message.size();
+            self.kept(is_flagged).bytes -= size;
             let (message, used_before) = (&mut self.sends[index].routed.message, cache.used());
-            self.retained_bytes -= message.size();
             cache.drop_body(message);
             self.bytes = self.bytes.saturating_sub(used_before - cache.used());
         }

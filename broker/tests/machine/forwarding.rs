@@ -144,6 +144,29 @@ fn selector_aware_queue_collects_for_a_consumer_that_is_away() {
 }
 
 #[test]
+fn wildcard_consumer_of_many_selector_aware_queues_is_confirmed_once_its_selector_is_stored() {
+    let topics = DestinationPattern::topic("events.>").unwrap();
+    let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: true };
+    let mut harness = start(BrokerConfig { virtual_topics: vec![names], ..BrokerConfig::default() });
+    harness.checks_counters = false;
+    let connection = harness.connect();
+    for n in 1..=2_000 {
+        harness.send(connection, non_persistent(&queue(&format!("Sub.g.events.{n}")), n));
+    }
+    harness.store_paused = true;
+    let mut open = subscribe(SessionId(1), SubscriptionId(1_000), &queue("Sub.g.>"), window(10));
+    open.selector = Some(Selector::parse("color = 'red'").unwrap());
+    let request = harness.submit(connection, Command::OpenSubscription(Box::new(open)));
+    assert!(harness.finish_postponed() > 0);
+    assert!(!harness.pending_batches.is_empty());
+    while !harness.pending_batches.is_empty() {
+        assert!(harness.outcome(request).is_none());
+        harness.complete_batch(Ok(()));
+    }
+    assert!(matches!(harness.outcome(request), Some(Ok(Confirmation::Done))));
+}
+
+#[test]
 fn wildcard_consumer_creates_the_queues_of_virtual_topics_with_configured_names() {
     let topics = DestinationPattern::topic("events.>").unwrap();
     let names = VirtualTopics { topics, prefix: "Sub.*.".to_owned(), is_selector_aware: false };

@@ -372,6 +372,24 @@ fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
 }
 
 #[test]
+fn send_is_rejected_if_its_transaction_would_retain_more_than_the_budget() {
+    let memory_limit = 8 * 25_000;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let sender = harness.connect();
+    harness.begin(sender, 1);
+    let mut publish = |name: &str, sequence: u64| {
+        let mut message = retained(name, sequence);
+        *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 10_000]));
+        let request = harness.send_in(sender, 1, message);
+        harness.outcome(request).unwrap().clone()
+    };
+    publish("a", 1).unwrap();
+    publish("b", 2).unwrap();
+    publish("a", 3).unwrap();
+    assert!(matches!(publish("c", 4), Err(ProviderError::QuotaExceeded { .. })));
+}
+
+#[test]
 fn many_retained_messages_are_replayed_in_several_steps() {
     let mut harness = Harness::new();
     harness.checks_counters = false;

@@ -84,6 +84,10 @@ impl RetainedMessages {
         self.budget_bytes
     }
 
+    pub(crate) fn overdraft_bytes(&self) -> u64 {
+        self.budget_bytes * OVERDRAFT_FACTOR
+    }
+
     /// Returns whether the publisher asks for `message` to be retained.
     pub(crate) fn is_flagged(message: &Message) -> bool {
         // Text protocols can send the property only as a string.
@@ -132,7 +136,7 @@ impl RetainedMessages {
     /// The topic then has no retained message, rather than an outdated one.
     pub(crate) fn record_flagged(&mut self, topic: &Destination, message: &Message) -> bool {
         let message = to_retained(message);
-        let fits = self.fits(topic, &message, self.budget_bytes * OVERDRAFT_FACTOR);
+        let fits = self.fits(topic, &message, self.overdraft_bytes());
         if fits && message.body().size() > 0 {
             self.insert_flagged(topic, message);
         } else if let Some(outdated) = self.flagged_number(topic.name()) {

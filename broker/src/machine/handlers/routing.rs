@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use corriere_core::message::FORWARDED_FROM;
-use corriere_core::provider::{ProviderError, Subscribe};
+use corriere_core::provider::{ProviderError, SendMessage, Subscribe};
 use corriere_core::{DeliveryMode, Destination, DiscardReason, Message, Value};
 
 use crate::machine::budget::COPY_COST;
@@ -155,14 +155,22 @@ impl Machine {
             self.retained.record_recent(&topic, message, count)
         };
         self.remove_dropped_retained();
+        if is_flagged && !fits {
+            self.report_discard(&topic, DiscardReason::NotRetained);
+        }
         if !fits && self.warnings.is_due(&topic, WarningKind::Eviction, self.context.now()) {
             let text = "dropping retained messages: they exceed their share of `broker.memory_limit`";
             self.warn(topic, None, text.to_owned());
         }
     }
 
-    /// Fails if `message` asks to be retained and there is no room for that.
-    pub(super) fn check_room_to_retain(&mut self, message: &Message) -> Result<(), ProviderError> {
+    /// Fails if the message asks to be retained and its user or its transaction has no room for that.
+    pub(super) fn check_room_to_retain(
+        &mut self,
+        connection: ConnectionKey,
+        send: &SendMessage,
+    ) -> Result<(), ProviderError> {
+        let message = &send.message;
         let Some(to) = &message.headers().destination else { return Ok(()) };
         let may_retain = to.is_topic() || to.is_composite();
         // Another broker has confirmed a bridged message, and a rejection would hold up those behind it.
@@ -171,6 +179,10 @@ impl Machine {
         }
         for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
             self.retained.check_room(&topic, message, self.context.now())?;
+            if let Some(id) = &send.transaction {
+                let sends = self.transactions.active(connection, id)?.sends_mut();
+                sends.reserve_retained(&topic, message, self.retained.budget_bytes())?;
+            }
         }
         Ok(())
     }

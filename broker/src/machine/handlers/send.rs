@@ -104,7 +104,7 @@ impl Machine {
         internal::check(destination)?;
         self.destinations.check_declared(destination)?;
         self.check_send_cost(&send.message)?;
-        self.check_room_to_retain(&send.message)?;
+        self.check_room_to_retain(connection, send)?;
         DuplicateKey::of(&send.message, self.destinations.config())?;
         Ok(())
     }

@@ -244,9 +244,13 @@ impl Machine {
         // A transaction that has completed in the meantime may have settled the last deliveries of a closed consumer.
         let is_obsolete = task.consumer().is_some_and(|key| self.clients.consumer(key).is_none());
         let is_commit = matches!(task, Task::Commit(_));
+        let is_attach = matches!(task, Task::Attach { .. });
         let rest = if is_obsolete { None } else { self.run_task(task) };
         if let Some(request) = self.settlements.open(owner).request {
             self.writes.defer_confirmation(request, mark);
+        }
+        if is_attach {
+            self.store_attached_queues(owner);
         }
         self.writes.submit(&mut self.context.effects().store);
         if let Some(rest) = rest {

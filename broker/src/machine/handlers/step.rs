@@ -477,6 +477,7 @@ impl Machine {
                 OnStored::ConsumerOpened { consumer, request } => {
                     self.clients.confirm_after_dispatch(consumer, request);
                 }
+                OnStored::ConsumerAttached(request) => self.on_attached_queues_stored(request),
                 OnStored::Decision { transaction, decision, request } => {
                     self.on_decision_stored(&transaction, decision, request, error.as_ref());
                 }

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::provider::{
+    Cause, Confirmation, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,
+};
 use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::clients::Consumer;
@@ -70,6 +72,7 @@ impl Machine {
             self.postpone_task(connection, Task::Attach { key, search });
             let mark = self.writes.mark();
             self.confirm_when_settled(connection, request, mark);
+            self.store_attached_queues(connection);
         } else if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
                 self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
@@ -105,6 +108,23 @@ impl Machine {
         }
         self.schedule_consumer(key);
         rest
+    }
+
+    /// Stores the selectors that the new wildcard consumer of `connection` has added in this step, and makes its request
+    /// wait for that. After a crash, the queues would otherwise leave out the messages of a confirmed consumer.
+    pub(super) fn store_attached_queues(&mut self, connection: ConnectionKey) {
+        if self.bind_new_queues()
+            && let Some(request) = self.settlements.open(connection).request
+        {
+            self.writes.hold(request, 1);
+            self.writes.on_complete(OnStored::ConsumerAttached(request));
+        }
+    }
+
+    pub(super) fn on_attached_queues_stored(&mut self, request: RequestId) {
+        if let Some(result) = self.writes.count_down(request, None) {
+            self.confirm(request, result.map(|()| Confirmation::Done));
+        }
     }
 
     /// Attaches the consumer `key` to `queue`, and schedules dispatch if necessary.

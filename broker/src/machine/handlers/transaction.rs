@@ -170,11 +170,16 @@ impl Machine {
             } else if let Some(ack) = commit.acks.next() {
                 self.context.budget().charge_settlement(SETTLE_COST);
                 self.commit_ack(ack);
-            } else if let Some(UncommittedSend { routed, id, is_bound, .. }) = commit.sends.next() {
+            } else if let Some(UncommittedSend { routed, id, is_bound, is_unretained, .. }) =
+                commit.sends.next()
+            {
                 self.context.budget().charge_settlement(settlement_cost(&routed));
                 if let Some(id) = id {
                     self.dedup.clear_in_doubt(&id);
                     self.dedup.record_stored(&id);
+                }
+                if is_unretained && let Some(topic) = self.destinations.name(routed.target).cloned() {
+                    self.report_discard(&topic, DiscardReason::NotRetained);
                 }
                 if is_bound {
                     self.enqueue_bound(routed);
