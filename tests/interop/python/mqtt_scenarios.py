@@ -60,7 +60,7 @@ def number(code):
 class Device:
     """A Paho client whose calls wait for the broker's answer. `code` is the expected code of CONNACK, if any."""
 
-    def __init__(self, version, name="", expiry=0, over="tcp", will=None, login=ADA, code=0, sends_origin=False):
+    def __init__(self, version, name="", expiry=0, over="tcp", will=None, login=ADA, code=0):
         clean = expiry == 0
         self.answers, self.messages, self.closed = queue.Queue(), queue.Queue(), queue.Queue()
         self.client = client = mqtt.Client(
@@ -78,8 +78,6 @@ class Device:
         client.username_pw_set(*login)
         if over in ("tls", "wss"):
             client.tls_set(CA)
-        if over in ("ws", "wss") and not sends_origin:
-            client.ws_set_options(headers=lambda headers: {key: it for key, it in headers.items() if key != "Origin"})
         if will:
             client.will_set(name, "gone", 1, properties=will if isinstance(will, Properties) else None)
         options = {}
@@ -154,16 +152,6 @@ def transports_carry_large_binary_payloads(version, name):
         device.subscribe(f"{name}/{over}")
         device.publish(f"{name}/{over}", payload)
         assert device.receive().payload == payload, over
-
-
-@scenario(V5)
-def websocket_with_the_origin_that_paho_sends_by_default(version, _name):
-    try:
-        Device(version, over="ws", sends_origin=True)
-        outcome = "accepted"
-    except mqtt.WebsocketConnectionError:
-        outcome = "refused"
-    check(outcome, differs(mosquitto="accepted", corriere="refused"))
 
 
 @scenario(V3, V5)

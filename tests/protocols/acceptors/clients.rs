@@ -168,7 +168,9 @@ impl Peer {
 
     /// Like [`Peer::http`], for a broker that may be killed.
     pub(crate) async fn try_http(&mut self, line: &str, headers: &[&str], body: &str) -> io::Result<Frame> {
-        let (headers, length) = ([headers, &["host: localhost"]].concat().join("\r\n"), body.len());
+        let has_host = headers.iter().any(|header| header.starts_with("host:"));
+        let default: &[&str] = if has_host { &[] } else { &["host: localhost"] };
+        let (headers, length) = ([headers, default].concat().join("\r\n"), body.len());
         let request = format!("{line} HTTP/1.1\r\n{headers}\r\ncontent-length: {length}\r\n\r\n{body}");
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;

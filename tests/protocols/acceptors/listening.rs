@@ -97,6 +97,14 @@ async fn stomp_websocket_and_http_clients_can_connect_over_tls() {
     for [stomp, websocket, http] in [[0, 1, 2], [3; 3]] {
         open(stomp).await.exchange("CONNECT", "").await.expect("CONNECTED", "");
         open(websocket).await.upgrade("a: b").await.expect("101", "");
+        for (origin, status) in [
+            ("https://broker.example", "101"),
+            ("http://broker.example", "403"),
+            ("https://other.example", "403"),
+        ] {
+            let headers = format!("host: broker.example\r\norigin: {origin}");
+            open(websocket).await.upgrade(&headers).await.expect(status, "");
+        }
         open(http).await.http("POST /api/message/t", &[], "").await.expect("200", "");
     }
 }

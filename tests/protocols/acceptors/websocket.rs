@@ -8,6 +8,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::{ClientRequestBuilder, Message};
 
 use crate::acceptors::clients::{Peer, socket};
+use crate::acceptors::listening::start;
 use crate::acceptors::server::Server;
 
 #[tokio::test]
@@ -93,8 +94,34 @@ async fn handshake_rejects_a_disallowed_origin_or_an_unsupported_subprotocol() {
     upgrade("origin: https://shop.example").await.expect("101", "");
     upgrade("origin: https://shop.example.org").await.expect("403", "");
     upgrade("origin: null").await.expect("403", "");
+    for (headers, status) in [
+        ("host: localhost:61614\r\norigin: http://localhost:61614", "101"),
+        ("host: 10.0.0.1:61614\r\norigin: https://10.0.0.1:61614", "101"),
+        ("host: [::1]\r\norigin: http://[::1]", "101"),
+        ("host: localhost:61614\r\norigin: http://localhost:3000", "403"),
+        ("host: localhost:61614\r\norigin: http://localhost", "403"),
+        ("host: rebound.example:61614\r\norigin: http://rebound.example:61614", "403"),
+        ("host: 127.0.0.1.example\r\norigin: https://127.0.0.1.example", "403"),
+    ] {
+        upgrade(headers).await.expect(status, "");
+    }
     upgrade("sec-websocket-protocol: wamp").await.expect("400", "");
     let response = upgrade("sec-websocket-protocol: v10.stomp, v12.stomp").await;
     assert_eq!(response.header("sec-websocket-protocol"), "v12.stomp");
     Peer::open(server.url()).await.http("GET /", &[], "").await.expect("400", "invalid WebSocket handshake");
+}
+
+#[tokio::test]
+async fn handshake_accepts_its_own_host_name_as_the_origin_if_every_client_must_log_in() {
+    for (allow_anonymous, status) in [(false, "101"), (true, "403")] {
+        let keys = format!(
+            "listen = ['ws://127.0.0.1:0']\nallow_anonymous = {allow_anonymous}\nusers.ann.password = 'secret'"
+        );
+        let app = start(&format!("own-origin-{allow_anonymous}"), &keys).await.unwrap();
+        let url = &app.listen_urls()[0];
+        for (origin, status) in [("http://broker.example", status), ("http://other.example", "403")] {
+            let headers = format!("host: broker.example\r\norigin: {origin}");
+            Peer::open(url).await.upgrade(&headers).await.expect(status, "");
+        }
+    }
 }

@@ -1,15 +1,13 @@
 //! Implements CORS for the allowed origins, and rejects browser requests from any other origin.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use corriere_net::mapping::excerpt;
-use corriere_net::web::AllowedOrigins;
+use corriere_net::web::{AllowedOrigins, is_fixed_host};
 
 use crate::error::{Error, Result};
 
@@ -86,10 +84,7 @@ fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Re
 pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
     let host = host.to_str().unwrap_or_default();
-    let is_fixed = host.parse::<Authority>().is_ok_and(|authority| {
-        authority.host() == "localhost" || authority.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-    });
-    if is_fixed
+    if is_fixed_host(host)
         || ["http", "https"]
             .iter()
             .any(|scheme| allowed.check(format!("{scheme}://{host}").as_bytes()).is_ok())

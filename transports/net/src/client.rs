@@ -113,6 +113,12 @@ impl Client {
         self.peer.is_tls
     }
 
+    /// Returns whether the client is rejected unless it has valid credentials.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn must_log_in(&self) -> bool {
+        self.network.requires_login()
+    }
+
     /// Returns a flag that becomes `true` when the listener stops. See [`shutdown_requested`].
     #[must_use]
     pub fn stopping(&self) -> watch::Receiver<bool> {

@@ -167,6 +167,12 @@ impl Network {
         false
     }
 
+    /// Returns whether the broker rejects clients without valid credentials.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn requires_login(&self) -> bool {
+        self.has_users() && !self.0.options.allow_anonymous
+    }
+
     /// Returns the broker's certificates, if any are configured.
     #[cfg(feature = "tls")]
     #[must_use]

@@ -1,5 +1,6 @@
 //! Helpers for the protocols that are based on HTTP and can therefore be reached from a browser.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -38,6 +39,17 @@ impl FromStr for AllowedOrigins {
         }
         Err("`*`, or comma-separated origins without a path, such as `https://shop.example.com`")
     }
+}
+
+/// Returns whether the value of a `Host` header is `localhost` or an IP address, with or without a port. No site
+/// can make such a host resolve to the broker's address, so it is safe from DNS rebinding.
+#[must_use]
+pub fn is_fixed_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() => name,
+        _ => host,
+    };
+    name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 /// Extracts the user name and the password from the value of an `Authorization` header. A `Bearer` token is

@@ -26,7 +26,7 @@ use crate::auto::Handler;
 use crate::client::Client;
 use crate::protocol::{ListenOptions, Protocol};
 use crate::stream::Stream;
-use crate::web::{AllowedOrigins, rejection};
+use crate::web::{AllowedOrigins, is_fixed_host, rejection};
 
 /// The protocol of a client that offers no subprotocol, as in ActiveMQ.
 const DEFAULT_PROTOCOL: &str = "STOMP";
@@ -73,7 +73,7 @@ impl Protocol for WebSocket {
         let (peer, limit, mut selected) = (client.address(), self.options.handshake_timeout, None);
         // Only the handshake is used. It fails if further input follows the request, so no input is lost.
         let config = Some(WebSocketConfig::default().read_buffer_size(0));
-        let callback = Upgrade { listener: &self, selected: &mut selected };
+        let callback = Upgrade { listener: &self, client: &client, selected: &mut selected };
         let upgrade = Box::pin(accept_hdr_async_with_config(&mut stream, callback, config));
         let outcome = timeout(limit, upgrade).await.map(|result| result.map(drop));
         let reason = match outcome {
@@ -102,9 +102,26 @@ impl Protocol for WebSocket {
     }
 }
 
+/// Returns whether `origin` names the listener itself, as Python's clients do, and DNS rebinding is harmless. The
+/// listener serves no pages, so a page has this origin only if its site has pointed its own name at the broker.
+fn is_own_origin(origin: &HeaderValue, request: &Request, client: &Client) -> bool {
+    let Some(host) = request.headers().get(header::HOST) else { return false };
+    let (Ok(origin), Ok(host)) = (origin.to_str(), host.to_str()) else { return false };
+    let authority = match origin.split_once("://") {
+        // Paho 1 sends `https` even without TLS.
+        Some(("https", authority)) => authority,
+        // With default ports, `http://HOST` is another server than `wss://HOST`, and its pages can be forged.
+        Some(("http", authority)) if !client.is_tls() => authority,
+        _ => return false,
+    };
+    // A rebound name does not match the broker's certificate, and its page has no credentials.
+    authority.eq_ignore_ascii_case(host) && (client.is_tls() || is_fixed_host(host) || client.must_log_in())
+}
+
 /// Checks the origin of an upgrade request and selects the protocol.
 struct Upgrade<'a> {
     listener: &'a WebSocket,
+    client: &'a Client,
     selected: &'a mut Option<Arc<dyn Handler>>,
 }
 
@@ -118,6 +135,7 @@ impl Callback for Upgrade<'_> {
         };
         // Browsers always send `Origin`. Other clients could forge the header, so it is not required.
         if let Some(origin) = request.headers().get(header::ORIGIN)
+            && !is_own_origin(origin, request, self.client)
             && let Err(reason) = options.allowed_origins.check(origin.as_bytes())
         {
             return Err(error(StatusCode::FORBIDDEN, reason));
