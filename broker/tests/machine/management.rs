@@ -450,7 +450,7 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
     assert_eq!(harness.run_admin(&orders, AdminAction::Purge, |_| true), done(1));
     let request =
         AdminRequest::Apply(MessageOperation { source: orders.into(), action: AdminAction::Purge, messages });
-    harness.step(Input::Admin { request_id: corriere_broker::machine::RequestId(999), request });
+    harness.step(Input::Admin { request_id: RequestId(999), request });
     let expected = OperationCounts { matched: 1, skipped: 1, ..OperationCounts::default() };
     assert_eq!(harness.admin_results.pop().unwrap().1, Ok(expected));
 }
