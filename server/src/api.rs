@@ -132,6 +132,10 @@ pub(crate) struct Api {
 }
 
 impl Api {
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         parse(self.request(Method::GET, path, ())?)
     }

@@ -24,14 +24,16 @@ use super::Incomplete;
 use crate::api::{Api, Endpoint, parse};
 use crate::terminal::{Terminal, progress};
 
-/// Messages can arrive during a pass, as dead letters or from the scheduler. Only a pass that moves nothing proves
-/// that ActiveMQ is empty.
-const MAX_PASSES: u32 = 5;
+/// The limit on passes that move messages. Messages can arrive during a pass, as dead letters or from the scheduler.
+const MAX_BUSY_PASSES: u32 = 5;
 /// The time that ActiveMQ gets to notice that the connections of a killed run have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const SURVEY_FAILURE: &str = "cannot read ActiveMQ's advisories";
 const MAX_JOBS_PER_IMPORT: usize = 1_000;
 /// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
 const NETWORK_SUBSCRIPTION_PREFIX: &str = "NC-DS_";
+/// The prefixes of the durable subscriptions in which ActiveMQ keeps MQTT sessions.
+const MQTT_SUBSCRIPTION_PREFIXES: [&str; 2] = ["AT_LEAST_ONCE:", "EXACTLY_ONCE:"];
 
 #[derive(Debug, clap::Args)]
 #[group(id = "drain_options")]
@@ -65,7 +67,18 @@ impl Options {
         let api = self.endpoint.client()?;
         // An empty import checks the login and the permission before ActiveMQ is touched.
         import(&api, None, Vec::new())?;
-        terminal.confirm(&format!("remove the messages from {address} and add them to Corriere"))?;
+        // Reading a misspelt queue would create it, and report that it is empty.
+        if !self.queue.is_empty()
+            && let Some(survey) = Box::pin(source.survey()).await.context(SURVEY_FAILURE)?
+        {
+            for name in &self.queue {
+                let exists = survey.queues.iter().any(|queue| **queue == **name);
+                ensure!(exists, "--queue `{name}`: ActiveMQ has no such queue");
+            }
+        }
+        let target = api.url();
+        terminal
+            .confirm(&format!("remove the messages from {address} and add them to Corriere at {target}"))?;
 
         let bar = progress("Draining", None);
         let mut drain = Drain { source, api, only: self.queue, bar, rows: BTreeMap::new() };
@@ -145,18 +158,25 @@ struct Drain {
 
 impl Drain {
     async fn run(&mut self) -> Result<()> {
-        for pass in 1..=MAX_PASSES {
+        let (mut busy_passes, mut was_idle) = (0, false);
+        while busy_passes < MAX_BUSY_PASSES {
             for row in self.rows.values_mut() {
                 (row.left_behind, row.moved_in_pass) = (None, false);
             }
             self.pass().await?;
             if self.rows.values().any(|row| row.moved_in_pass) {
+                (busy_passes, was_idle) = (busy_passes + 1, false);
                 continue;
             }
-            if pass > 1 || self.rows.values().all(|row| row.left_behind.is_none()) {
+            // One idle pass proves nothing. Reading a queue makes ActiveMQ move its expired messages to a dead-letter
+            // queue, which that pass may already have visited.
+            if was_idle {
                 return Ok(());
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            was_idle = true;
+            if self.rows.values().any(|row| row.left_behind.is_some()) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
         for row in self.rows.values_mut().filter(|row| row.moved_in_pass) {
             row.left_behind
@@ -181,8 +201,7 @@ impl Drain {
             queues = self.only.iter().map(|name| name.as_str().into()).collect();
         }
         queues.sort();
-        // A wildcard consumer can leave a queue with its name.
-        for name in queues.into_iter().filter(|name| !is_pattern(name)) {
+        for name in queues {
             let result = self.move_queue(&name, &survey).await;
             self.record(&Part::Queue(name), result)?;
         }
@@ -191,7 +210,7 @@ impl Drain {
     }
 
     async fn survey(&self) -> Result<Survey> {
-        if let Some(survey) = self.source.survey().await.context("cannot read ActiveMQ's advisories")? {
+        if let Some(survey) = self.source.survey().await.context(SURVEY_FAILURE)? {
             return Ok(survey);
         }
         ensure!(
@@ -231,6 +250,11 @@ impl Drain {
         let (part, section) = (Part::Queue(Arc::clone(name)), Record::Queue { name: str::to_owned(name) });
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
+            // A wildcard consumer leaves an empty queue with such a name, but a producer can also send to one.
+            _ if is_pattern(name) => {
+                expect_empty(&mut reader, "the name is a wildcard, and it or a matching queue has messages")
+                    .await
+            }
             Ok(queue) if queue.name() == &**name => {
                 if survey.consumed.iter().any(|consumed| consumed.includes(&queue)) {
                     self.create(&part, &section)?;
@@ -268,6 +292,9 @@ impl Drain {
         let mut reader = self.source.subscription(subscription).await?;
         let result = if subscription.name.starts_with(NETWORK_SUBSCRIPTION_PREFIX) {
             expect_empty(&mut reader, "a network connector has not forwarded its messages").await
+        } else if MQTT_SUBSCRIPTION_PREFIXES.iter().any(|prefix| subscription.name.starts_with(*prefix)) {
+            // No MQTT client would read the copy, and it would collect messages forever.
+            expect_empty(&mut reader, "an MQTT client has not received its messages").await
         } else {
             let part = Part::Subscription(subscription.clone());
             self.move_messages(&mut reader, &part, &section, survey.time).await

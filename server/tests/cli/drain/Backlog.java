@@ -51,6 +51,7 @@ public final class Backlog {
                     case "sabotage" -> faults.isSabotaging = true;
                     case "obstruct" -> obstruct();
                     case "release" -> release();
+                    case "expire" -> expire();
                     case "verify" -> verify(new ActiveMQConnectionFactory(words[1]));
                     default -> throw new IllegalArgumentException(line);
                 }
@@ -277,7 +278,16 @@ public final class Backlog {
         TextMessage hidden = plain.createTextMessage("hidden");
         hidden.setLongProperty("AMQ_SCHEDULED_DELAY", HOUR);
         plain.createProducer(plain.createQueue("reminders")).send(hidden, DeliveryMode.PERSISTENT, 4, 1);
+        plain.createProducer(plain.createQueue("odd.*")).send(plain.createTextMessage("odd"));
+        Connection device = connect(factory, "device");
+        openMqttSession(device.createSession(false, Session.AUTO_ACKNOWLEDGE)).close();
+        device.close();
+        plain.createProducer(plain.createTopic("sensors")).send(plain.createTextMessage("reading"));
         obstacles.addAll(List.of(consumer, xa));
+    }
+
+    static MessageConsumer openMqttSession(Session session) throws JMSException {
+        return session.createDurableSubscriber(session.createTopic("sensors"), "AT_LEAST_ONCE:sensors");
     }
 
     static void release() throws Exception {
@@ -291,6 +301,23 @@ public final class Backlog {
         scheduler.remove(jobs.get(0).getJobId());
         for (Connection connection : obstacles) {
             connection.close();
+        }
+        Connection device = connect(factory, "device");
+        Session session = device.createSession(true, Session.SESSION_TRANSACTED);
+        Objects.requireNonNull(open(session, "odd.*").receive(60_000));
+        Objects.requireNonNull(openMqttSession(session).receive(60_000));
+        session.commit();
+        device.close();
+    }
+
+    static void expire() throws Exception {
+        Connection connection = connect(factory, null);
+        Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+        TextMessage message = session.createTextMessage("stale");
+        session.createProducer(session.createQueue("stale")).send(message, DeliveryMode.PERSISTENT, 4, 200);
+        connection.close();
+        while (System.currentTimeMillis() <= message.getJMSExpiration()) {
+            Thread.sleep(10);
         }
     }
 

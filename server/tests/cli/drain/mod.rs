@@ -88,6 +88,8 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     for (source, reason) in [
         ("queue://busy", "active consumers"),
         ("queue://secret", "not authorized"),
+        ("queue://odd.*", "the name is a wildcard"),
+        ("subscription AT_LEAST_ONCE:sensors of device", "an MQTT client"),
         ("subscription europe of billing", "the subscriber is connected"),
         ("XA transactions", "1 prepared"),
         ("scheduled messages", "1 job(s)"),
@@ -100,6 +102,11 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     activemq.execute("release");
     server.run(&activemq.drain_arguments, 0);
     assert_eq!(server.json(&activemq.drain_arguments), serde_json::json!([]));
+    let report = server.run(&format!("{} --queue misspelt", activemq.drain_arguments), 2);
+    assert!(report.contains("no such queue"), "{report}");
+    // The first pass finds nothing to move, but turns this message into a dead letter.
+    activemq.execute("expire");
+    server.run(&activemq.drain_arguments, 0);
     activemq.execute(&format!("verify {}", server.url));
 
     assert!(server.run("browse prepared", 0).contains("in doubt"));
