@@ -14,7 +14,12 @@ use corriere_tests::application_helpers::start_application;
 async fn start(scheme: &str, keys: &str) -> (Application, String) {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let config = format!("[broker]\nname = 'mqtt-{number}'\nlisten = ['{scheme}://127.0.0.1:0']\n{keys}");
+    start_named(&format!("mqtt-{number}"), scheme, keys).await
+}
+
+/// Like [`start`], for a broker that is restarted: it finds its store by its name.
+async fn start_named(name: &str, scheme: &str, keys: &str) -> (Application, String) {
+    let config = format!("[broker]\nname = '{name}'\nlisten = ['{scheme}://127.0.0.1:0']\n{keys}");
     let app = Box::pin(start_application(&config)).await;
     let url = app.listen_urls()[0].clone();
     (app, url)

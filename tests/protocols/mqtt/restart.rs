@@ -13,14 +13,14 @@ use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, QoS};
 
 use super::client::{Device, clean, id, persistent, pubcomp, publish, pubrec, pubrel};
-use super::start;
+use super::start_named;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_and_retained_messages_survive_a_restart_on_the_journal_and_on_sqlite() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().display();
     for store in [format!("data_directory = '{path}'"), format!("store.url = 'sqlite:{path}/store.db'")] {
-        let (app, url) = start("mqtt", &store).await;
+        let (app, url) = start_named("mqtt-restarted", "mqtt", &store).await;
         let (mut device, _) = Device::connect(&url, persistent("device")).await;
         device.subscribe("commands/+", QoS::AtLeastOnce).await;
         device.disconnect().await;
@@ -33,7 +33,7 @@ async fn sessions_and_retained_messages_survive_a_restart_on_the_journal_and_on_
         sender.disconnect().await;
         drop(app.stop().await);
 
-        let (app, url) = start("mqtt", &store).await;
+        let (app, url) = start_named("mqtt-restarted", "mqtt", &store).await;
         let (mut sender, _) = Device::connect(&url, clean("sender")).await;
         sender.publish(publish("commands/b", QoS::AtLeastOnce, "after")).await;
         let (mut device, ack) = Device::connect(&url, persistent("device")).await;
