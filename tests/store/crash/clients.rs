@@ -11,13 +11,14 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::Recovered;
 use corriere_broker::store::readdress;
 use corriere_core::id::Xid;
+use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Dispatch, SendMessage, Subscribe,
     SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
-    Selector, SessionId, SubscriptionId, TransactionId,
+    Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
 
 use crate::crash::harness::Harness;
@@ -295,7 +296,8 @@ impl Harness {
         let mut message = Message::bytes(body(&id, spec.size));
         selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));
         // Forwarding rules must give the same guarantees as the composite that they stand for.
-        let address = if to.is_composite() && id.sequence % 2 == 1 {
+        let is_forwarded = to.is_composite() && id.sequence % 2 == 1;
+        let address = if is_forwarded {
             Destination::queue(FORWARDING_QUEUE).expect("valid queue name")
         } else {
             to.clone()
@@ -309,15 +311,21 @@ impl Harness {
         headers.priority = Priority::new(spec.priority).expect("priority is between 0 and 9");
         headers.delivery_mode =
             if spec.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        // The broker names the original destination in every forwarded copy, and in no other message.
+        let mut expected = message.clone();
+        if is_forwarded {
+            let source = Value::String(format!("queue://{FORWARDING_QUEUE}").into());
+            expected.properties_mut_unchecked().set_unchecked(FORWARDED_FROM, source);
+        }
         if !spec.persistent {
             self.clients.non_persistent_bytes +=
-                message.size() as u64 + HEADER_BYTES * to.members().count() as u64;
+                expected.size() as u64 + HEADER_BYTES * to.members().count() as u64;
         }
-        let message = Arc::new(message);
+        let (message, expected) = (Arc::new(message), Arc::new(expected));
         let request_id = self.next_request_id();
         let name = transaction.as_ref().map(|transaction| self.transaction_key(connection, transaction));
         for member in to.members() {
-            let copy = readdress(&message, Some(&member));
+            let copy = readdress(&expected, Some(&member));
             self.oracle.record_send(request_id, &copy, name.as_ref(), self.clients.client_id(connection));
         }
         let send = SendMessage { producer, message, transaction, timeout: None };
