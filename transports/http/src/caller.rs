@@ -88,6 +88,12 @@ impl FromRequestParts<Arc<Context>> for Caller {
 }
 
 impl Caller {
+    /// Returns the options for a new provider connection. One request can open several, and a connection evicts an
+    /// earlier one with the same id.
+    fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions { connection: ConnectionId::unique(), ..self.credentials.clone() }
+    }
+
     /// Returns the socket's provider connection if it belongs to this user, or opens a new one.
     async fn take_producer(&self) -> Result<Upstream> {
         let Peer { client, producer } = &*self.peer;
@@ -97,7 +103,7 @@ impl Caller {
             return Ok(upstream);
         }
         let provider = &*self.context.broker.provider;
-        Ok(Upstream::open(client, provider, self.credentials.clone(), inbound_channel().0).await?)
+        Ok(Upstream::open(client, provider, self.connect_options(), inbound_channel().0).await?)
     }
 
     /// Checks that the user may send to `destination`, before the broker spends memory on a large body.
@@ -172,7 +178,7 @@ impl Caller {
         selector: Option<Selector>,
     ) -> Result<Arc<Consumer>> {
         let (client, provider) = (self.peer.client.fork(), &*self.context.broker.provider);
-        Consumer::open(client, provider, self.credentials.clone(), destination, selector).await.map(Arc::new)
+        Consumer::open(client, provider, self.connect_options(), destination, selector).await.map(Arc::new)
     }
 }
 
