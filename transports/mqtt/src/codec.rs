@@ -17,6 +17,7 @@ const MAX_REASON_BYTES: usize = 512;
 
 const CONNECT: u8 = 0x10;
 const PUBLISH: u8 = 0x30;
+const PUBREL: u8 = 0x62;
 const QOS_BITS: u8 = 0x06;
 const CLEAN_START: u8 = 0x02;
 const HAS_WILL: u8 = 0x04;
@@ -134,6 +135,11 @@ impl Codec {
             },
             None => Ok(()),
         };
+        // A successful `PUBREL` may omit its reason code and properties. Paho for Python 1.6 crashes unless it does.
+        if matches!(encoded[..], [PUBREL, 4, _, _, 0, 0]) {
+            encoded[1] = 2;
+            encoded.truncate(4);
+        }
         let fits = result.is_ok() && encoded.len() <= limit;
         if fits {
             self.output.extend_from_slice(&encoded);
@@ -340,5 +346,12 @@ mod tests {
         assert_eq!(connect.last_will.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
         let Some(Packet::Publish(publish)) = codec.decode(&mut input).unwrap() else { panic!("no PUBLISH") };
         assert_eq!(publish.properties.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
+    }
+
+    #[test]
+    fn successful_pubrel_has_only_its_packet_id() {
+        let mut codec = Codec { version: Some(ProtocolVersion::MQTT5), ..Codec::default() };
+        assert!(codec.encode(Packet::PublishRelease(v5::PublishAck2::default())));
+        assert_eq!(codec.output, [PUBREL, 2, 0, 1]);
     }
 }
