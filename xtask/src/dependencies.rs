@@ -147,7 +147,7 @@ mod tests {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);
-        assert_eq!(layer_violations(&package).len(), 10);
+        assert_eq!(layer_violations(&package).len(), 13);
     }
 
     #[test]
