@@ -1,6 +1,7 @@
 //! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in progress.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
 use super::queue::MAX_PAGE_SPAN;
@@ -11,29 +12,54 @@ use crate::store::StoredId;
 /// The length that a `Candidates` list must exceed before its stale elements are pruned.
 const MIN_PRUNE_LENGTH: usize = 1_024;
 
+/// The number of candidates that each push checks while a list is being pruned.
+const CHECKS_PER_PUSH: usize = 16;
+
 /// A stack of messages whose bodies can be evicted from memory. An element is stale if its message was
 /// dispatched or removed after being pushed.
 #[derive(Debug, Default)]
 pub(crate) struct Candidates {
     keys: Vec<EntryKey>,
     prune_length: usize,
+    /// While the list is being pruned, the unused part of `keys` between the checked and the unchecked candidates.
+    /// At least one candidate follows it.
+    gap: Option<Range<usize>>,
 }
 
 impl Candidates {
     /// Adds a candidate. Whenever the list has grown fourfold, removes the candidates for which `is_valid`
-    /// returns `false`.
+    /// returns `false`. That work is spread over the following pushes, because a long list would stall the broker.
     pub(crate) fn push(&mut self, at: EntryKey, is_valid: impl Fn(&EntryKey) -> bool) {
         self.keys.push(at);
-        if self.keys.len() > self.prune_length.max(MIN_PRUNE_LENGTH) {
-            self.keys.retain(is_valid);
-            self.prune_length = self.keys.len() * 4;
+        if self.gap.is_none() && self.keys.len() > self.prune_length.max(MIN_PRUNE_LENGTH) {
+            self.gap = Some(0..0);
         }
+        let Some(gap) = &mut self.gap else { return };
+        let end = self.keys.len().min(gap.end + CHECKS_PER_PUSH);
+        while gap.end < end {
+            if is_valid(&self.keys[gap.end]) {
+                self.keys.swap(gap.start, gap.end);
+                gap.start += 1;
+            }
+            gap.end += 1;
+        }
+        self.finish_pruning();
     }
 
     /// Takes the most recently added message. Evicting the newest messages first keeps the head of a queue in
     /// memory longest.
     pub(crate) fn pop(&mut self) -> Option<EntryKey> {
-        self.keys.pop()
+        let at = self.keys.pop();
+        self.finish_pruning();
+        at
+    }
+
+    /// Removes the gap if no unchecked candidate is left.
+    fn finish_pruning(&mut self) {
+        if let Some(gap) = self.gap.take_if(|gap| gap.end == self.keys.len()) {
+            self.keys.truncate(gap.start);
+            self.prune_length = gap.start * 4;
+        }
     }
 }
 
@@ -207,5 +233,36 @@ impl Pager {
 
     pub(crate) fn take_requests(&mut self) -> Vec<StoredId> {
         std::mem::take(&mut self.requests)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::{CHECKS_PER_PUSH, Candidates};
+    use crate::machine::ids::{EntryKey, Position, QueueKey};
+
+    #[test]
+    fn pruning_is_gradual_and_keeps_the_valid_candidates_in_order() {
+        let key = |number: u64| QueueKey(1).at(Position::from(number));
+        let is_valid = |at: &EntryKey| at.position.sequence().is_multiple_of(3);
+        // The first count ends while the list is being pruned.
+        for count in [1_050, 10_000] {
+            let mut candidates = Candidates::default();
+            for number in 0..count {
+                let checks = Cell::new(0_usize);
+                candidates.push(key(number), |at| {
+                    checks.set(checks.get() + 1);
+                    is_valid(at)
+                });
+                assert!(checks.get() <= CHECKS_PER_PUSH);
+            }
+            let mut popped: Vec<EntryKey> = std::iter::from_fn(|| candidates.pop()).collect();
+            assert!(!popped.contains(&key(1)), "a stale candidate was kept");
+            popped.retain(is_valid);
+            let expected: Vec<EntryKey> = (0..count).rev().map(key).filter(is_valid).collect();
+            assert_eq!(popped, expected);
+        }
     }
 }
