@@ -206,7 +206,8 @@ async fn topics(server: &Server, count: u32) -> Result<Value> {
         }
         // The acknowledgement shows that the broker has handled the earlier messages.
         device.publish("done", "", 1).await?;
-        resident.push(resident_mib_after(Duration::from_secs(1), server).await?);
+        // The server returns free memory to the system every two seconds.
+        resident.push(resident_mib_after(Duration::from_secs(5), server).await?);
     }
     Ok(json!({ "growth_mib": resident[1] - resident[0], "resident_mib": resident[1] }))
 }
