@@ -95,7 +95,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Publishes with QoS 0, or with QoS 1 and then waits for the acknowledgement.
+    /// Publishes with `QoS` 0, or with `QoS` 1 and then waits for the acknowledgement.
     async fn publish(&mut self, topic: &str, payload: &str, qos: u8) -> Result<()> {
         self.last_id = self.last_id.checked_add(1).unwrap_or(1);
         let (length, id) = (u16::try_from(topic.len())?.to_be_bytes(), self.last_id.to_be_bytes());
