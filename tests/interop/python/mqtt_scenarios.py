@@ -9,6 +9,7 @@ docs/guide/mqtt.md. To show that a message does not arrive, a scenario expects a
 
 import contextlib
 import json
+import os
 import queue
 import socket
 import subprocess
@@ -118,11 +119,24 @@ class Device:
     def disconnect(self):
         # The round trip lets Paho send its last acknowledgement first.
         self.unsubscribe("t/nothing")
-        self.client.disconnect()
-        self.closed.get(timeout=TIMEOUT)
+        with self.until_the_broker_closes():
+            self.client.disconnect()
 
     def vanish(self):
-        self.client.socket().shutdown(socket.SHUT_RDWR)
+        with self.until_the_broker_closes() as connection:
+            connection.shutdown(socket.SHUT_WR)
+
+    @contextlib.contextmanager
+    def until_the_broker_closes(self):
+        """Waits for the broker to close its side, which is the only sign that it has dealt with a departure."""
+        # Paho closes its socket as soon as it has written DISCONNECT. The duplicate keeps the connection open.
+        with self.client.socket().dup() as connection:
+            yield connection
+            self.closed.get(timeout=TIMEOUT)
+            connection.settimeout(TIMEOUT)
+            with contextlib.suppress(ConnectionResetError):
+                while connection.recv(4096):
+                    pass
 
 
 def tool(program, version, *arguments, over="tcp", succeeds=True):
@@ -228,10 +242,11 @@ def will_follows_only_a_lost_connection(version, name):
 def delayed_will_is_cancelled_by_resuming(version, name):
     watcher = Device(version)
     watcher.subscribe(f"{name}/+")
-    for device, delay in [("back", 600), ("away", 1)]:
-        will = properties(PacketTypes.WILLMESSAGE, WillDelayInterval=delay)
-        Device(version, f"{name}/{device}", expiry=600, will=will).vanish()
+    late, soon = (properties(PacketTypes.WILLMESSAGE, WillDelayInterval=delay) for delay in (600, 1))
+    Device(version, f"{name}/back", expiry=600, will=late).vanish()
     assert Device(version, f"{name}/back", expiry=600).is_resumed
+    # A will that the first device should not have left would now arrive before this one.
+    Device(version, f"{name}/away", expiry=600, will=soon).vanish()
     check(watcher.receive("gone").topic, f"{name}/away")
 
 
@@ -335,6 +350,7 @@ def permissions_apply(version, _name):
 
 @scenario(V5)
 def connection_limit_applies(version, _name):
+    # Nothing else may connect to this listener, not even a probe: a broker frees the place only after it has closed.
     first = Device(version, over="one_connection")
     for other in (V3, V5):
         with contextlib.suppress(ConnectionError):
@@ -393,14 +409,17 @@ def start_mosquitto(stack, certificate):
     (directory / "acl").write_text("".join(f"pattern readwrite {it}/#\n" for it in ["t", "sensors", "thermostats"]))
     # Without `user`, a Mosquitto that root starts changes to a user who cannot read these files.
     config = f"user root\nlog_type error\nset_tcp_nodelay true\npassword_file {directory}/users\nacl_file {directory}/acl\n"
-    with contextlib.ExitStack() as probes:
-        for name in LISTENERS:
-            PORTS[name] = probes.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
-            config += f"listener {PORTS[name]} 127.0.0.1\nsocket_domain ipv4\n"
-            if name in ("ws", "wss"):
-                config += "protocol websockets\n"
-            if name in ("tls", "wss"):
-                config += f"certfile {certificate}\nkeyfile {certificate}\n"
+    for name in LISTENERS:
+        # Linux gives a bound port to nobody who asks for a free one, but lets Mosquitto listen on it while we do not.
+        reservation = stack.enter_context(socket.socket())
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        PORTS[name] = reservation.getsockname()[1]
+        config += f"listener {PORTS[name]} 127.0.0.1\nsocket_domain ipv4\n"
+        if name in ("ws", "wss"):
+            config += "protocol websockets\n"
+        if name in ("tls", "wss"):
+            config += f"certfile {certificate}\nkeyfile {certificate}\n"
     (directory / "mosquitto.conf").write_text(config + "max_connections 1\n")
     process = stack.enter_context(subprocess.Popen(["/usr/sbin/mosquitto", "-c", directory / "mosquitto.conf"]))
     stack.callback(process.kill)
@@ -417,6 +436,7 @@ def main():
             start_mosquitto(stack, sys.argv[3])
         else:
             PORTS.update(zip(LISTENERS, map(int, sys.argv[3:])))
+        # Mosquitto opens its listeners one by one, and answers only when all are open.
         Device(V5).disconnect()
         with ThreadPoolExecutor(4) as pool:
             failures = [failure for failure in pool.map(run, SCENARIOS) if failure]
@@ -425,7 +445,9 @@ def main():
         Device(V5, login=("ada", "wrong"), code=0x87)
     if failures:
         sys.exit("\n".join(failures))
-    print("ok")
+    print("ok", flush=True)
+    # A normal exit would tear OpenSSL down under the Paho threads that are still reading.
+    os._exit(0)
 
 
 main()
