@@ -7,7 +7,7 @@ use corriere_broker::fs::Disk;
 
 use super::history::Outcome;
 use super::members::Members;
-use super::workload::{Clients, stored_messages, wait_until};
+use super::workload::{Clients, stored_messages, wait_for, wait_until};
 use crate::support::{corriere, finish};
 
 #[test]
@@ -16,21 +16,35 @@ fn destroyed_cluster_is_restored_from_a_backup_that_was_taken_under_load() {
     let directory = members.directory.path().to_owned();
     members.start_all();
     members.settle();
-    let mut clients = Clients::start(&members.broker_urls());
-    let confirmed_before = clients.archive();
     // Only the leader opens its admin port, and an election may interrupt the backup.
     let admin_ports = Vec::from_iter(members.ports.iter().map(|ports| ports.admin));
     let on_leader = |arguments: &str| {
-        admin_ports.iter().any(|port| {
+        admin_ports.iter().find_map(|port| {
             let mut command = corriere(&directory, &format!("{arguments} --admin 127.0.0.1:{port}"));
-            command.output().unwrap().status.success()
+            let output = command.output().unwrap();
+            if output.status.success() { Some(String::from_utf8(output.stdout).unwrap()) } else { None }
         })
     };
+    let check_paused = |event: &str| {
+        let queue = wait_for("the leader shows the queue", || on_leader("queues show held"));
+        assert!(queue.contains("paused: An operator"), "after the {event}: {queue}");
+    };
+    for arguments in ["queues create held", "queues pause held"] {
+        wait_until(arguments, || on_leader(arguments).is_some());
+    }
+    let leader = members.settle();
+    members.kill(leader);
+    check_paused("takeover");
+    members.start_all();
+    members.settle();
+
+    let mut clients = Clients::start(&members.broker_urls());
+    let confirmed_before = clients.archive();
     wait_until("a backup has been taken", || {
         if clients.outstanding() < 100 {
             clients.allow(300);
         }
-        on_leader("backup cluster.backup")
+        on_leader("backup cluster.backup").is_some()
     });
     clients.archive();
     let confirmed_after = clients.archive();
@@ -42,7 +56,8 @@ fn destroyed_cluster_is_restored_from_a_backup_that_was_taken_under_load() {
     }
     members.start_all();
     members.settle();
-    wait_until("the new cluster serves its queues", || on_leader("browse archive"));
+    wait_until("the new cluster serves its queues", || on_leader("browse archive").is_some());
+    check_paused("restore");
     members.settle();
     (0..3).for_each(|index| members.kill(index));
 
