@@ -5,6 +5,7 @@ mod commands;
 #[cfg(feature = "replication")]
 mod member;
 mod memory;
+mod signals;
 mod terminal;
 
 use std::io::{self, Write};

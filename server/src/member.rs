@@ -19,6 +19,8 @@ use corriere_container::application::Cluster;
 use corriere_container::config::ReplicationConfig;
 use corriere_replication::{Error, Node, Options, ReplicatedStore, Tls};
 
+use crate::signals::stop_signal;
+
 #[derive(Debug, Default)]
 pub(crate) struct Member {
     node: OnceLock<Node>,
@@ -40,7 +42,12 @@ impl Member {
     }
 
     async fn serve(self: &Arc<Self>, document: Document, announce: impl Fn(&Application)) -> Result<()> {
-        let mut signal = pin!(stop_signal()?);
+        // These handlers outlive each application, so that no signal is lost while one replaces another.
+        let received = stop_signal()?;
+        let mut signal = pin!(async move {
+            let name = received.await;
+            tracing::info!("received {name}; stopping");
+        });
         loop {
             *self.store() = None;
             let builder = Application::from_document(document.clone()).cluster(self.clone());
@@ -142,22 +149,4 @@ pub(crate) fn tls(
                 .to_owned(),
         )),
     }
-}
-
-/// Installs the signal handlers now, so that no signal is lost while one application replaces another.
-#[cfg(unix)]
-fn stop_signal() -> Result<impl Future<Output = ()>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => tracing::info!("received Ctrl-C; stopping"),
-            _ = terminate.recv() => tracing::info!("received SIGTERM; stopping"),
-        }
-    })
-}
-
-#[cfg(not(unix))]
-fn stop_signal() -> Result<impl Future<Output = ()>> {
-    Ok(async { drop(tokio::signal::ctrl_c().await) })
 }

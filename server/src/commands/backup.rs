@@ -10,11 +10,11 @@ use corriere_broker::fs::{Disk, FileSystem};
 use corriere_broker::journal::backup;
 use corriere_broker::journal::replica::store_directories;
 use serde_json::json;
-use tempfile::NamedTempFile;
 use ureq::http::Method;
 
 use super::broker::{load_configuration, set_data_directory};
-use crate::api::Endpoint;
+use crate::api::{Api, Endpoint};
+use crate::signals::temporary_file;
 use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
@@ -29,31 +29,33 @@ impl Backup {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         if self.file == Path::new("-") {
             ensure!(!io::stdout().is_terminal(), "a backup is binary; redirect the output or name a file");
-            return self.download(io::stdout().lock());
+            return download(&self.endpoint.client()?, io::stdout().lock());
         }
         let (name, path) = (self.file.display(), std::path::absolute(&self.file)?);
         if let Ok(existing) = path.symlink_metadata() {
             ensure!(existing.is_file(), "cannot back up to {name}: it is not a regular file");
             terminal.confirm(&format!("overwrite {name}"))?;
         }
+        // This may prompt for a password, so it precedes the signal handlers.
+        let api = self.endpoint.client()?;
         // A failed backup must not replace an earlier one.
         let (directory, failure) = (path.parent().unwrap_or(&path), || format!("cannot write {name}"));
-        let mut temporary = NamedTempFile::new_in(directory).with_context(failure)?;
-        self.download(&mut temporary)?;
+        let mut temporary = temporary_file(directory, terminal).with_context(failure)?;
+        download(&api, &mut temporary)?;
         temporary.as_file().sync_all().with_context(failure)?;
         let bytes = temporary.persist(&path).with_context(failure)?.metadata()?.len();
         Disk.sync_directory(directory).with_context(failure)?;
         terminal.print(&json!({ "bytes": bytes }), format!("Wrote a backup of {bytes} bytes to {name}."))
     }
+}
 
-    /// Copies a backup to `output`, and checks that it is complete.
-    fn download(&self, mut output: impl Write) -> Result<()> {
-        let body = self.endpoint.client()?.request(Method::POST, "backup", Vec::<u8>::new())?;
-        let input = progress("Backing up", body.content_length()).wrap_read(body.into_reader());
-        backup::check(Tee { input, output: &mut output })
-            .context("the backup is incomplete; the broker's log has the reason if it gave up")?;
-        Ok(output.flush()?)
-    }
+/// Copies a backup to `output`, and checks that it is complete.
+fn download(api: &Api, mut output: impl Write) -> Result<()> {
+    let body = api.request(Method::POST, "backup", Vec::<u8>::new())?;
+    let input = progress("Backing up", body.content_length()).wrap_read(body.into_reader());
+    backup::check(Tee { input, output: &mut output })
+        .context("the backup is incomplete; the broker's log has the reason if it gave up")?;
+    Ok(output.flush()?)
 }
 
 /// A reader that also writes what it reads to `output`.

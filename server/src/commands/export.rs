@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use corriere_admin::model::{ImportResult, Record};
 use serde_json::json;
-use tempfile::NamedTempFile;
 use ureq::SendBody;
 use ureq::http::Method;
 
 use super::Incomplete;
 use super::messages::open_input;
 use crate::api::{Endpoint, parse, query};
+use crate::signals::temporary_file;
 use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
@@ -44,8 +44,8 @@ impl Export {
             out.flush()?;
             contents.omitted_branches
         } else {
-            let Contents { messages, omitted_branches } =
-                save(body.into_reader(), &self.file).with_context(|| format!("cannot export to {name}"))?;
+            let Contents { messages, omitted_branches } = save(body.into_reader(), &self.file, terminal)
+                .with_context(|| format!("cannot export to {name}"))?;
             terminal.print(
                 &json!({ "messages": messages }),
                 format!("Exported {messages} message(s) to {name}."),
@@ -71,9 +71,9 @@ struct Contents {
 
 /// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
 /// replaces an earlier one.
-fn save(export: impl Read, path: &Path) -> Result<Contents> {
+fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<Contents> {
     let path = std::path::absolute(path)?;
-    let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
+    let mut temporary = temporary_file(path.parent().unwrap_or(&path), terminal)?;
     io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
     let contents = verify(temporary.as_file())?;
     temporary.as_file().sync_all()?;

@@ -1,10 +1,13 @@
 //! Tests of `corriere backup` and `corriere restore` with a single broker.
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 
 use corriere_core::{ConnectionFactory, Destination, Message, SendOptions, Xid};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
-use crate::support::{Server, corriere, finish};
+use crate::support::{Server, corriere, finish, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_keeps_the_prepared_branch_that_an_export_reports_as_omitted() {
@@ -49,4 +52,24 @@ async fn backup_keeps_the_prepared_branch_that_an_export_reports_as_omitted() {
     let in_memory = Server::start(directory.path(), "--in-memory");
     assert!(in_memory.run("backup piped --yes", 2).contains("corriere export"));
     assert!(in_memory.run("import export.jsonl", 0).contains("Imported 1 message(s)"));
+}
+
+#[test]
+fn interrupted_backup_leaves_only_the_earlier_backup() {
+    let directory = tempfile::tempdir().unwrap();
+    let earlier = directory.path().join("earlier");
+    fs::write(&earlier, "contents").unwrap();
+    let file_count = || fs::read_dir(directory.path()).unwrap().count();
+    // Nothing answers on this port, so the backup waits with its temporary file open.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let arguments = format!("backup earlier --yes --admin {}", listener.local_addr().unwrap());
+    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+        let process = corriere(directory.path(), &arguments).spawn().unwrap();
+        wait_until(|| file_count() == 2);
+        kill(Pid::from_raw(process.id().cast_signed()), signal).unwrap();
+        let output = process.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{signal}: {output:?}");
+        assert_eq!(file_count(), 1, "{signal}");
+        assert_eq!(fs::read_to_string(&earlier).unwrap(), "contents");
+    }
 }
