@@ -106,6 +106,7 @@ impl Endpoint {
             agent: config.build().into(),
             url: format!("{scheme}://{}", address.trim_end_matches('/')),
             authorization: self.login.credentials()?.map(basic).or_else(bearer),
+            timeout: None,
         })
     }
 }
@@ -129,9 +130,15 @@ pub(crate) struct Api {
     agent: Agent,
     url: String,
     authorization: Option<String>,
+    timeout: Option<Duration>,
 }
 
 impl Api {
+    /// Limits the total duration of each request, including modifying ones.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
     pub(crate) fn url(&self) -> &str {
         &self.url
     }
@@ -153,7 +160,8 @@ impl Api {
         }
         let request =
             request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
-        let request = self.agent.configure_request(request).timeout_recv_response(timeout).build();
+        let request = self.agent.configure_request(request).timeout_global(self.timeout);
+        let request = request.timeout_recv_response(timeout).build();
         let response = self.agent.run(request).map_err(|error| {
             let context = format!("no response from the admin API at {} ({})", self.url, advice(&error));
             anyhow::Error::new(error).context(context)
@@ -177,6 +185,9 @@ impl Api {
 fn advice(error: &ureq::Error) -> &'static str {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData};
     match error {
+        ureq::Error::Timeout(ureq::Timeout::Global) => {
+            "the request has timed out; check the broker and its store"
+        }
         ureq::Error::Protocol(_) => "check the port in --admin, and whether it requires `https://`",
         ureq::Error::Io(error) if error.kind() == InvalidData => {
             "check that the port uses TLS, and pass --ca if its certificate has a private issuer"

@@ -31,9 +31,23 @@ const MAX_DUPLICATE_ID_BYTES: usize = 512;
     responses((status = 200, body = ImportResult)),
 )]
 pub(super) async fn import(caller: Caller, body: Body) -> ApiResult<Json<ImportResult>> {
+    Box::pin(receive(caller, Importer::default(), body)).await
+}
+
+/// Imports like `/import`, but rejects the destinations that `broker.auto_create` forbids clients to create.
+#[utoipa::path(
+    post, path = "/import/declared", tag = "backup",
+    request_body(content = Record, content_type = "application/x-ndjson"),
+    responses((status = 200, body = ImportResult)),
+)]
+pub(super) async fn import_declared(caller: Caller, body: Body) -> ApiResult<Json<ImportResult>> {
+    Box::pin(receive(caller, Importer { declared_only: true, ..Importer::default() }, body)).await
+}
+
+async fn receive(caller: Caller, mut importer: Importer, body: Body) -> ApiResult<Json<ImportResult>> {
     // An import can set any header, including `JMSXUserID`.
     caller.require_admin()?;
-    let (mut importer, mut chunks) = (Importer::default(), body.into_data_stream());
+    let mut chunks = body.into_data_stream();
     if let Err(error) = importer.run(&caller, &mut chunks).await {
         // Many clients read the response only after they have sent the whole request.
         while let Some(Ok(_)) = chunks.next().await {}
@@ -48,6 +62,7 @@ pub(super) async fn import(caller: Caller, body: Body) -> ApiResult<Json<ImportR
 
 #[derive(Default)]
 struct Importer {
+    declared_only: bool,
     completed_lines: u64,
     has_header: bool,
     has_end: bool,
@@ -108,6 +123,9 @@ impl Importer {
             Record::Omitted { prepared_branches } => caller.audit.add("omitted_branches", prepared_branches),
             Record::Queue { name } => {
                 let queue = Destination::queue(&name)?;
+                if self.declared_only {
+                    check_declared(caller, &queue).await?;
+                }
                 caller.broker().create_destination(&queue).await?;
                 self.target = Some(caller.broker().queue(&name)?);
                 self.result.queues += 1;
@@ -119,7 +137,11 @@ impl Importer {
                 self.result.subscriptions += 1;
             }
             Record::Scheduled { destination } => {
-                self.target = Some(caller.broker().scheduled(&destination.parse()?)?);
+                let destination: Destination = destination.parse()?;
+                if self.declared_only {
+                    check_declared(caller, &destination).await?;
+                }
+                self.target = Some(caller.broker().scheduled(&destination)?);
             }
             Record::Message(message) => self.add(*message, None)?,
             Record::Transfer { duplicate_id, message } => {
@@ -161,6 +183,18 @@ impl Importer {
         }
         Ok(())
     }
+}
+
+/// Fails if `destination` does not exist and a client may not create it. The broker checks this for each new producer.
+async fn check_declared(caller: &Caller, destination: &Destination) -> ApiResult<()> {
+    if caller.broker().counts(destination).is_some() {
+        return Ok(());
+    }
+    let factory = caller.context.connection_factory()?;
+    let connection = factory.create_connection().await?;
+    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    session.create_producer(Some(destination)).await?;
+    Ok(connection.close().await?)
 }
 
 /// Creates a durable subscription unless it exists. An existing subscription is never replaced, because that

@@ -88,7 +88,8 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(transactions::forget_transaction))
         .routes(routes!(backup::backup))
         .routes(routes!(export::export))
-        .routes(routes!(import::import));
+        .routes(routes!(import::import))
+        .routes(routes!(import::import_declared));
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())
         .nest("/api/v1", versioned)
         .routes(routes!(metrics::metrics))

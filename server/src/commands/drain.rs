@@ -4,17 +4,21 @@
 //! ids make a repetition harmless, so the command keeps no state of its own. An import bypasses routing, so a message
 //! reaches only the queue or subscription that held it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::io::{self, IsTerminal};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use corriere_admin::model::{EXPORT_VERSION, ImportResult, MessageData, Record, SubscriptionDefinition};
+use corriere_admin::model::{
+    EXPORT_VERSION, ImportResult, MessageData, Overview, Record, SubscriptionDefinition,
+};
 use corriere_core::broker_url::split_options;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Clock, ConnectionFactory, Destination, Timestamp};
+use corriere_core::schedule::JOB_ID;
+use corriere_core::{Clock, ConnectionFactory, Destination, Message, Schedule, Timestamp};
 use corriere_openwire::backlog::{Reader, Source, Subscription, Survey, Transfer};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -44,6 +48,9 @@ pub(crate) struct Options {
     /// User name on ActiveMQ. The password is read from the `ACTIVEMQ_PASSWORD` variable, or from the terminal.
     #[arg(long, value_name = "USER", requires = "drain", help_heading = "Backlog")]
     drain_user: Option<String>,
+    /// Stop if Corriere does not confirm a batch of messages within this time.
+    #[arg(long, value_name = "SECONDS", default_value = "60", requires = "drain", help_heading = "Backlog")]
+    drain_timeout: NonZeroU32,
     /// Move only this queue, and no subscriptions or scheduled messages. Can be repeated.
     #[arg(long, value_name = "NAME", requires = "drain", help_heading = "Backlog")]
     queue: Vec<String>,
@@ -64,9 +71,11 @@ impl Options {
         }
         let (address, _) = split_options(url);
         let source = Source::new(address, factory.connect_options())?;
-        let api = self.endpoint.client()?;
+        let api =
+            self.endpoint.client()?.with_timeout(Duration::from_secs(u64::from(self.drain_timeout.get())));
         // An empty import checks the login and the permission before ActiveMQ is touched.
         import(&api, None, Vec::new())?;
+        check_store(&api)?;
         // Reading a misspelt queue would create it, and report that it is empty.
         if !self.queue.is_empty()
             && let Some(survey) = Box::pin(source.survey()).await.context(SURVEY_FAILURE)?
@@ -81,7 +90,8 @@ impl Options {
             .confirm(&format!("remove the messages from {address} and add them to Corriere at {target}"))?;
 
         let bar = progress("Draining", None);
-        let mut drain = Drain { source, api, only: self.queue, bar, rows: BTreeMap::new() };
+        let mut drain =
+            Drain { source, api, only: self.queue, bar, rows: BTreeMap::new(), single_jobs: HashSet::new() };
         let result = Box::pin(drain.run()).await;
         drain.bar.finish_and_clear();
         let rows: Vec<Row> =
@@ -104,6 +114,31 @@ fn password(user: &str) -> Result<String> {
     }
     ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set ACTIVEMQ_PASSWORD");
     Ok(rpassword::prompt_password(format!("Password for {user} on ActiveMQ: "))?)
+}
+
+/// Fails unless Corriere has a store, because it will hold the only copy of each message.
+fn check_store(api: &Api) -> Result<()> {
+    let overview: Overview = api.get("overview")?;
+    if overview.storage.store_used.is_some() {
+        return Ok(());
+    }
+    // Without a journal, only the reason for refusing a backup tells a database from memory.
+    if let Err(reason) = api.request(Method::POST, "backup", Vec::<u8>::new())
+        && !reason.to_string().contains("in a database")
+    {
+        let refusal = "the drain needs a Corriere broker with `broker.data_directory` or `broker.store.url`";
+        return Err(reason.context(refusal));
+    }
+    Ok(())
+}
+
+/// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not enough, because
+/// ActiveMQ can reuse it, and applications can copy it to other messages.
+fn job_key(message: &Message) -> Option<(String, u64)> {
+    match (message.property::<String>(JOB_ID), message.headers().timestamp.0) {
+        (Ok(Some(id)), timestamp) if timestamp > 0 => Some((id, timestamp)),
+        _ => None,
+    }
 }
 
 /// Returns whether a consumer of the queue `name` would receive the messages of other queues.
@@ -154,6 +189,8 @@ struct Drain {
     only: Vec<String>,
     bar: ProgressBar,
     rows: BTreeMap<Part, Row>,
+    /// The [`job_key`] of each job with a single delivery that this run has copied.
+    single_jobs: HashSet<(String, u64)>,
 }
 
 impl Drain {
@@ -324,7 +361,10 @@ impl Drain {
         while !reader.is_empty().await? {
             let (mut has_moved, mut omission) = (false, None);
             loop {
-                let batch = reader.next_batch().await?;
+                let mut batch = reader.next_batch().await?;
+                if matches!(part, Part::Queue(_)) {
+                    self.match_deliveries_to_jobs(&mut batch.transfers);
+                }
                 omission = omission.or(batch.omission);
                 if batch.transfers.is_empty() {
                     break;
@@ -346,6 +386,18 @@ impl Drain {
         Ok(())
     }
 
+    /// Makes Corriere skip the delivery of a job that came due on ActiveMQ after Corriere had stored it. A queue and its
+    /// schedule share their duplicate ids, and the duplicate id of a job is its job id.
+    fn match_deliveries_to_jobs(&mut self, transfers: &mut [Transfer]) {
+        for transfer in transfers {
+            if let Some(key) = job_key(&transfer.message)
+                && self.single_jobs.remove(&key)
+            {
+                transfer.duplicate_id = key.0;
+            }
+        }
+    }
+
     async fn move_schedules(&mut self) -> Result<()> {
         let Some(mut scheduler) = self.source.scheduler().await? else { return Ok(()) };
         let mut omission = None;
@@ -353,6 +405,12 @@ impl Drain {
             omission = omission.or(batch.omission);
             let mut by_destination = BTreeMap::<String, Vec<Transfer>>::new();
             for job in batch.transfers {
+                // The deliveries of a recurring job cannot be told apart, so skipping one could lose a message.
+                if let Ok(Some(schedule)) = Schedule::of(&job.message)
+                    && !schedule.is_recurring()
+                {
+                    self.single_jobs.extend(job_key(&job.message));
+                }
                 let destination =
                     job.message.headers().destination.as_ref().context("a job has no destination")?;
                 by_destination.entry(destination.to_string()).or_default().push(job);
@@ -415,7 +473,7 @@ fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Resu
     }
     add(&Record::End { messages })?;
     let result: ImportResult =
-        parse(api.request(Method::POST, "import", body).context("cannot import into Corriere")?)?;
+        parse(api.request(Method::POST, "import/declared", body).context("cannot import into Corriere")?)?;
     ensure!(result.messages == messages, "Corriere has confirmed {} of {messages} messages", result.messages);
     Ok(())
 }

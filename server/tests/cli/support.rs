@@ -44,7 +44,7 @@ pub(crate) struct Server {
     pub(crate) url: String,
     /// The URLs of all listeners, starting with `url`.
     pub(crate) urls: Vec<String>,
-    admin: String,
+    pub(crate) admin: String,
 }
 
 impl Server {

@@ -10,8 +10,10 @@ import javax.jms.Connection;
 import javax.transaction.xa.XAResource;
 import org.apache.activemq.*;
 import org.apache.activemq.broker.*;
+import org.apache.activemq.broker.scheduler.SchedulerBroker;
 import org.apache.activemq.command.*;
 import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
+import org.apache.activemq.util.ByteSequence;
 
 /**
  * Runs ActiveMQ with KahaDB and the scheduler in the given directory. Prints its URL, and then executes one command per
@@ -52,6 +54,7 @@ public final class Backlog {
                     case "obstruct" -> obstruct();
                     case "release" -> release();
                     case "expire" -> expire();
+                    case "race" -> race();
                     case "verify" -> verify(new ActiveMQConnectionFactory(words[1]));
                     default -> throw new IllegalArgumentException(line);
                 }
@@ -66,6 +69,7 @@ public final class Backlog {
     static final class Faults extends BrokerPluginSupport {
         volatile boolean isSabotaging;
         volatile boolean isDenying;
+        volatile boolean isRacing;
         volatile String acknowledged = "";
         final Set<String> failed = ConcurrentHashMap.newKeySet();
         final AtomicInteger bulkCommits = new AtomicInteger();
@@ -103,6 +107,15 @@ public final class Backlog {
         public void send(ProducerBrokerExchange exchange, org.apache.activemq.command.Message message) throws Exception {
             if (isSabotaging && "REMOVE".equals(message.getProperty("AMQ_SCHEDULER_ACTION"))) {
                 failOnce("schedule");
+            }
+            if (isRacing && "REMOVE".equals(message.getProperty("AMQ_SCHEDULER_ACTION"))) {
+                isRacing = false;
+                var scheduler = (SchedulerBroker) broker.getBroker().getAdaptor(SchedulerBroker.class);
+                for (var job : broker.getJobSchedulerStore().getJobScheduler("JMS").getAllJobs()) {
+                    if (job.getJobId().equals(message.getProperty("scheduledJobId").toString())) {
+                        scheduler.scheduledJob(job.getJobId(), new ByteSequence(job.getPayload()));
+                    }
+                }
             }
             super.send(exchange, message);
         }
@@ -319,6 +332,17 @@ public final class Backlog {
         while (System.currentTimeMillis() <= message.getJMSExpiration()) {
             Thread.sleep(10);
         }
+    }
+
+    /** Schedules a message that ActiveMQ delivers after Corriere has stored it, just before the drain removes it. */
+    static void race() throws Exception {
+        Connection connection = connect(factory, null);
+        Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
+        TextMessage message = session.createTextMessage("contested");
+        message.setLongProperty("AMQ_SCHEDULED_DELAY", HOUR);
+        session.createProducer(session.createQueue("raced")).send(message);
+        connection.close();
+        faults.isRacing = true;
     }
 
     /** Checks that ActiveMQ is empty, and that Corriere has each message once, unchanged and in order. */

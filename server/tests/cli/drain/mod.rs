@@ -1,10 +1,11 @@
 //! Tests of `corriere migrate --drain` against a real ActiveMQ.
 
 use std::io::{BufRead, BufReader, Lines, Write};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use crate::support::{Server, wait_until};
+use crate::support::{Server, corriere, finish, wait_until};
 
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/drain/Backlog.java");
 /// ActiveMQ and its dependencies, as named in Debian's `/usr/share/java`.
@@ -107,6 +108,12 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     // The first pass finds nothing to move, but turns this message into a dead letter.
     activemq.execute("expire");
     server.run(&activemq.drain_arguments, 0);
+    // ActiveMQ delivers a job that Corriere already has. The delivery leaves ActiveMQ, but only the job remains.
+    activemq.execute("race");
+    let report = server.run(&activemq.drain_arguments, 0);
+    assert!(report.contains("queue://raced"), "{report}");
+    assert_eq!(server.json("browse raced"), serde_json::json!([]));
+    assert_eq!(server.json("scheduled browse raced").as_array().unwrap().len(), 1);
     activemq.execute(&format!("verify {}", server.url));
 
     assert!(server.run("browse prepared", 0).contains("in doubt"));
@@ -129,4 +136,59 @@ fn drain_refuses_corriere_as_its_source() {
     let server = Server::start(directory.path(), "");
     let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
     assert!(report.contains("the broker is Corriere, not ActiveMQ"), "{report}");
+}
+
+#[test]
+fn drain_refuses_a_target_without_a_store() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
+    assert!(report.contains("the drain needs a Corriere broker with `broker.data_directory`"), "{report}");
+}
+
+#[cfg(feature = "sqlite")]
+#[test]
+fn drain_accepts_a_target_with_a_database() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("broker.toml"), "[broker.store]\nurl = 'sqlite:broker.db'").unwrap();
+    let server = Server::start(directory.path(), "--config broker.toml");
+    // The source is checked after the target.
+    let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
+    assert!(report.contains("the broker is Corriere, not ActiveMQ"), "{report}");
+}
+
+#[test]
+fn drain_stops_if_the_target_does_not_answer() {
+    let directory = tempfile::tempdir().unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    let arguments = format!("migrate --drain tcp://{address} --admin {address} --drain-timeout 1 --yes");
+    let report = finish(&mut corriere(directory.path(), &arguments), "", 2);
+    assert!(report.contains("no response from the admin API") && report.contains("timeout"), "{report}");
+}
+
+#[test]
+fn import_of_a_drain_respects_auto_create() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = "[broker]\nauto_create = false\ndestinations = ['orders.>']";
+    std::fs::write(directory.path().join("broker.toml"), config).unwrap();
+    let server = Server::start(directory.path(), "--config broker.toml");
+    let import = |path: &str, section: &str| {
+        let header = r#"{"header": {"version": 1, "broker": "", "time": 0}}"#;
+        let body = [header, section, r#"{"end": {"messages": 0}}"#].join("\n");
+        let request = ureq::post(format!("{}/api/v1/{path}", server.admin));
+        let request = request.config().proxy(None).http_status_as_error(false).build();
+        let mut response = request.header("Content-Type", "application/json").send(body).unwrap();
+        response.body_mut().read_to_string().unwrap()
+    };
+    let undeclared = r#"{"queue": {"name": "stray"}}"#;
+    for section in [undeclared, r#"{"scheduled": {"destination": "queue://stray"}}"#] {
+        let answer = import("import/declared", section);
+        assert!(answer.contains("add it to `broker.destinations`"), "{answer}");
+    }
+    let answer = import("import/declared", r#"{"queue": {"name": "orders.eu"}}"#);
+    assert!(answer.contains(r#""queues":1"#), "{answer}");
+    // Restoring an export still creates every queue.
+    let answer = import("import", undeclared);
+    assert!(answer.contains(r#""queues":1"#), "{answer}");
 }
