@@ -300,6 +300,7 @@ impl ConnectionFactory {
             close_timeout: self.url.options.close_timeout,
             peer: None,
             wants_broker_list: false,
+            wants_subscription_list: false,
         }
     }
 

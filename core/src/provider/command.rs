@@ -204,7 +204,8 @@ pub enum Command {
     },
     /// Lists the durable subscriptions of all clients, including those without a consumer. Completes with
     /// [`Confirmation::Subscriptions`](super::Confirmation::Subscriptions). Corriere also lists the consumer
-    /// queues of virtual topics. ActiveMQ does not, and logs a warning if a connection asks more than once.
+    /// queues of virtual topics. ActiveMQ does not. It expects one request per connection, and from versions
+    /// 5.19.8 and 6.2.7 on it answers only during the login.
     ///
     /// Requires permission to read the consumer advisories.
     ListSubscriptions,

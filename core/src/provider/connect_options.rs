@@ -35,6 +35,10 @@ pub struct ConnectOptions {
     /// Whether to ask a remote broker for [`Event::BrokersListed`](super::Event::BrokersListed).
     #[doc(hidden)]
     pub wants_broker_list: bool,
+    /// Whether the connection exists for one [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
+    /// ActiveMQ is then asked during the login, and the command returns the list of that moment.
+    #[doc(hidden)]
+    pub wants_subscription_list: bool,
 }
 
 impl ConnectOptions {
@@ -51,6 +55,7 @@ impl ConnectOptions {
             close_timeout: None,
             peer: None,
             wants_broker_list: false,
+            wants_subscription_list: false,
         }
     }
 

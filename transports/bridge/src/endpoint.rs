@@ -11,7 +11,7 @@ use corriere_core::{
     AcknowledgeMode, ConnectionId, Destination, DestinationKind, Error, Message, MessageId, ProducerId,
     RedeliveryOverrides, Selector, SessionId, SubscriptionId,
 };
-use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
+use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender, unbounded_channel};
 
 use crate::demand::{Route, RouteKind};
 use crate::options::{BridgeOptions, Settings, Side};
@@ -86,6 +86,19 @@ impl Endpoint {
         let peer = settings.peer(side);
         let connection = provenance::connection_id(&peer.name);
         let options = ConnectOptions { connection, client_id: None, ..peer.factory.connect_options() };
+        Self::open(settings, options, SessionId(1), side, inputs).await
+    }
+
+    /// Opens a connection for one [`Command::ListSubscriptions`].
+    pub(crate) async fn connect_for_listing(settings: &Settings, side: Side) -> Result<Self, Error> {
+        let peer = settings.peer(side);
+        let options = ConnectOptions {
+            connection: provenance::connection_id(&peer.name),
+            client_id: None,
+            wants_subscription_list: true,
+            ..peer.factory.connect_options()
+        };
+        let (inputs, _) = unbounded_channel();
         Self::open(settings, options, SessionId(1), side, inputs).await
     }
 

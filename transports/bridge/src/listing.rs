@@ -10,6 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::endpoint::{Endpoint, Input, check_event};
 use crate::options::{Settings, Side};
+use crate::provenance;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUE_ADVISORIES: &str = "ActiveMQ.Advisory.Queue,ActiveMQ.Advisory.TempQueue";
@@ -36,15 +37,31 @@ async fn request(endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, Error> 
 async fn list_activemq(settings: &Settings, endpoint: &Endpoint) -> Result<Vec<ListedSubscription>, Error> {
     // Only the source is listed in this case, and it may have no advisories.
     if settings.options.destinations.is_empty() {
-        return request(endpoint).await;
+        return Box::pin(durable_subscriptions(settings, endpoint.side)).await;
     }
     let (sender, inputs) = unbounded_channel();
     let helper = Endpoint::connect(settings, endpoint.side, sender).await?;
     // A bridge creates a marker before its queue, so the subscriptions must be listed after the queues.
     let mut listed = consumer_queues(&helper, inputs).await?;
-    // ActiveMQ expects one request per connection. The source is asked once, under the bridge's client id.
-    listed.extend(request(if endpoint.side == Side::Source { endpoint } else { &helper }).await?);
     helper.submit(Command::Close).await?;
+    listed.extend(Box::pin(durable_subscriptions(settings, endpoint.side)).await?);
+    Ok(listed)
+}
+
+/// Asks on a new connection, because ActiveMQ lists its subscriptions during the login.
+async fn durable_subscriptions(settings: &Settings, side: Side) -> Result<Vec<ListedSubscription>, Error> {
+    let helper = Endpoint::connect_for_listing(settings, side).await?;
+    let mut listed = request(&helper).await?;
+    helper.submit(Command::Close).await?;
+    if side == Side::Source {
+        // The bridge's own subscriptions must look as if its source connection had asked.
+        let own = Some(provenance::client_id(&settings.source.name, &settings.target.name));
+        for subscription in &mut listed {
+            if subscription.client_id == own {
+                subscription.client_id = None;
+            }
+        }
+    }
     Ok(listed)
 }
 

@@ -11,12 +11,13 @@ use tokio::time::timeout;
 
 use super::address::Address;
 use super::connection::{FIRST_COMMAND_ID, TcpConnection};
+use super::durable::subscription_request;
 use super::error::{RequestContext, to_provider_error};
 use super::io_task::Link;
 use super::state::Peer;
 use crate::codec::Structure;
 use crate::codec::negotiation::WireFormatOptions;
-use crate::codec::structures::{ConnectionId, ConnectionInfo, WireFormatInfo};
+use crate::codec::structures::{BrokerSubscriptionInfo, ConnectionId, ConnectionInfo, WireFormatInfo};
 use crate::dialect::Dialect;
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
@@ -36,11 +37,18 @@ pub(super) async fn connect(
     let connection = ConnectionId::from(&options.connection);
     let client_id = options.client_id.clone();
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
-    if let Some(urls) = send_connection_info(address, &mut link, connection.clone(), options).await? {
+    let dialect = Dialect::of(&link.negotiated.properties);
+    // Recent versions of ActiveMQ answer only if the request precedes the login.
+    let lists_at_login = options.wants_subscription_list && !dialect.has_subscription_queries();
+    if lists_at_login {
+        link.writer.put(&subscription_request().into()).map_err(|error| address.unreachable(error))?;
+    }
+    let welcome = send_connection_info(address, &mut link, connection.clone(), options).await?;
+    if let Some(urls) = welcome.brokers {
         sink.notify(Event::BrokersListed { urls });
     }
-    let dialect = Dialect::of(&link.negotiated.properties);
-    let peer = Peer { url: address.to_string(), connection, client_id, dialect };
+    let listed_at_login = lists_at_login.then_some(welcome.subscriptions);
+    let peer = Peer { url: address.to_string(), connection, client_id, dialect, listed_at_login };
     Ok(TcpConnection::start(peer, link, sink, close_timeout))
 }
 
@@ -79,14 +87,20 @@ async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderEr
     Ok(Link { reader, writer, negotiated })
 }
 
-/// Sends `ConnectionInfo` and waits for the broker to accept it. Returns the list of brokers, if that precedes the
-/// response.
+/// What a broker sends before it responds to `ConnectionInfo`.
+#[derive(Default)]
+struct Welcome {
+    brokers: Option<Arc<str>>,
+    subscriptions: Vec<BrokerSubscriptionInfo>,
+}
+
+/// Sends `ConnectionInfo` and waits for the broker to accept it.
 async fn send_connection_info(
     address: &Address,
     link: &mut Link,
     connection_id: ConnectionId,
     options: ConnectOptions,
-) -> Result<Option<Arc<str>>, ProviderError> {
+) -> Result<Welcome, ProviderError> {
     // Brokers require a client id. Default to the connection id, as ActiveMQ's client does.
     let client_id = options.client_id.unwrap_or_else(|| Arc::clone(&connection_id.value));
     // `failover_reconnect` stays unset even after a reconnect. `State::prepare_resend` explains why.
@@ -107,7 +121,7 @@ async fn send_connection_info(
     link.writer.put(&info.into()).map_err(|error| address.unreachable(error))?;
     link.writer.flush().await.map_err(link_error)?;
     let wait_for_response = async {
-        let mut brokers = None;
+        let mut welcome = Welcome::default();
         loop {
             match link.reader.next().await.map_err(link_error)? {
                 Structure::ExceptionResponse(response) => {
@@ -117,9 +131,10 @@ async fn send_connection_info(
                     return Err(to_provider_error(failed.exception, &context, &address.to_string()));
                 }
                 Structure::Response(response) if response.correlation_id == FIRST_COMMAND_ID => {
-                    return Ok(brokers);
+                    return Ok(welcome);
                 }
-                Structure::ConnectionControl(control) => brokers = control.connected_brokers,
+                Structure::ConnectionControl(control) => welcome.brokers = control.connected_brokers,
+                Structure::BrokerSubscriptionInfo(part) => welcome.subscriptions.push(*part),
                 // Ignore `BrokerInfo` and other unsolicited commands.
                 _ => {}
             }

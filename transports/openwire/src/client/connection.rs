@@ -14,7 +14,7 @@ use super::io_task::{Link, Shared, run};
 use super::state::{Peer, State};
 use crate::link::Outbox;
 
-/// The id of the first command on a connection, which is always `ConnectionInfo`.
+/// The id of the first request on a connection, which is always `ConnectionInfo`.
 pub(super) const FIRST_COMMAND_ID: i32 = 1;
 
 /// A connection to a remote broker.

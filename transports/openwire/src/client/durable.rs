@@ -11,8 +11,17 @@ use super::state::{PendingAction, State};
 use crate::codec::structures::{BrokerInfo, BrokerSubscriptionInfo, RemoveSubscriptionInfo};
 
 /// The settings with which a network connector asks ActiveMQ for all of its durable subscriptions.
-pub(super) const SYNC_DURABLE_SUBSCRIPTIONS: &str =
+const SYNC_DURABLE_SUBSCRIPTIONS: &str =
     "syncDurableSubs=true\ndynamicallyIncludedDestinations=[topic://>]\n";
+
+/// Builds the command that a broker answers with `BrokerSubscriptionInfo`.
+pub(super) fn subscription_request() -> BrokerInfo {
+    BrokerInfo {
+        network_connection: true,
+        network_properties: Some(SYNC_DURABLE_SUBSCRIPTIONS.into()),
+        ..BrokerInfo::default()
+    }
+}
 
 impl State {
     /// Returns the client id that owns the durable subscription `name`. Fails unless the application has set
@@ -43,12 +52,15 @@ impl State {
     }
 
     pub(super) fn list_subscriptions(&mut self) -> Receipt {
-        let info = BrokerInfo {
-            response_required: true,
-            network_connection: true,
-            network_properties: Some(SYNC_DURABLE_SUBSCRIPTIONS.into()),
-            ..BrokerInfo::default()
-        };
+        // Recent versions of ActiveMQ reject a second request.
+        if let Some(parts) = &mut self.peer.listed_at_login {
+            let parts = std::mem::take(parts);
+            for part in parts {
+                self.on_subscription_infos(part);
+            }
+            return Receipt::ready(self.take_listed_subscriptions());
+        }
+        let info = BrokerInfo { response_required: true, ..subscription_request() };
         self.request(info, RequestContext::Other, PendingAction::SubscriptionsListed)
     }
 
@@ -91,7 +103,7 @@ mod tests {
     use crate::client::mock_broker::MockBroker;
     use crate::codec::Structure;
     use crate::codec::negotiation::WireFormatOptions;
-    use crate::codec::structures::JavaException;
+    use crate::codec::structures::{ConsumerInfo, JavaException};
 
     fn subscribe() -> Command {
         Command::OpenSubscription(Box::new(Subscribe {
@@ -157,6 +169,42 @@ mod tests {
             };
             assert!(is_expected, "{message}: {error}");
         }
+    }
+
+    #[tokio::test]
+    async fn listing_connection_asks_activemq_once_and_before_the_login() {
+        let mut server = MockBroker::bind().await;
+        server.wants_subscription_list = true;
+        let destination = Destination::topic("prices").unwrap();
+        let info = ConsumerInfo {
+            client_id: Some("billing".into()),
+            subscription_name: Some("audit".into()),
+            destination: Some((&destination).into()),
+            ..ConsumerInfo::default()
+        };
+        let list = BrokerSubscriptionInfo { subscription_infos: Some(vec![info]), ..Default::default() };
+        let accept = Box::pin(async {
+            let mut peer = server.accept_and_negotiate(&WireFormatOptions::default()).await;
+            assert_eq!(peer.next().await.name(), "BrokerInfo");
+            let login = peer.next().await;
+            assert_eq!(login.name(), "ConnectionInfo");
+            peer.put(list);
+            peer.respond_ok(&login).await;
+            peer
+        });
+        let (client, _peer) = tokio::join!(server.connect(), accept);
+        let client = client.unwrap();
+        let Ok(Confirmation::Subscriptions(listed)) =
+            client.connection.submit(Command::ListSubscriptions).await
+        else {
+            panic!("expected a list")
+        };
+        let expected =
+            ListedSubscription { client_id: Some("billing".into()), name: "audit".into(), destination };
+        assert_eq!(listed, [expected]);
+        // A list that is no longer available must not appear to be empty.
+        let repeated = client.connection.submit(Command::ListSubscriptions).await;
+        assert!(matches!(repeated, Err(ProviderError::Remote { .. })), "{repeated:?}");
     }
 
     #[tokio::test]

@@ -21,6 +21,8 @@ pub(super) struct MockBroker {
     address: Address,
     /// The close timeout of the clients that connect to this broker.
     pub(super) close_timeout: Option<Duration>,
+    /// Whether those clients ask for the durable subscriptions during the login.
+    pub(super) wants_subscription_list: bool,
 }
 
 /// The broker's side of one connection.
@@ -60,7 +62,7 @@ impl MockBroker {
             host: "127.0.0.1".to_owned(),
             port: listener.local_addr().unwrap().port(),
         };
-        Self { listener, address, close_timeout: None }
+        Self { listener, address, close_timeout: None, wants_subscription_list: false }
     }
 
     pub(super) fn url(&self) -> String {
@@ -78,6 +80,7 @@ impl MockBroker {
         let options = ConnectOptions {
             client_id,
             close_timeout: self.close_timeout,
+            wants_subscription_list: self.wants_subscription_list,
             ..ConnectOptions::new(connection)
         };
         let provider = TcpProvider { address: self.address.clone() };

@@ -16,7 +16,8 @@ use super::error::RequestContext;
 use super::subscription::Subscription;
 use crate::codec::Structure;
 use crate::codec::structures::{
-    ConnectionId, ConsumerId, ProducerId as WireProducerId, SessionId as WireSessionId,
+    BrokerSubscriptionInfo, ConnectionId, ConsumerId, ProducerId as WireProducerId,
+    SessionId as WireSessionId,
 };
 use crate::dialect::Dialect;
 use crate::link::Outbox;
@@ -29,6 +30,8 @@ pub(super) struct Peer {
     /// The client id configured by the application, if any.
     pub(super) client_id: Option<Arc<str>>,
     pub(super) dialect: Dialect,
+    /// The broker's answer, if it was asked for its durable subscriptions during the login.
+    pub(super) listed_at_login: Option<Vec<BrokerSubscriptionInfo>>,
 }
 
 impl Peer {

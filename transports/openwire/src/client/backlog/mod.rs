@@ -17,7 +17,7 @@ pub use self::reader::{Batch, Reader};
 pub use self::scheduler::Scheduler;
 use self::wire::{UNLIMITED_PREFETCH, Wire, rejected};
 use super::address::Address;
-use super::durable::SYNC_DURABLE_SUBSCRIPTIONS;
+use super::durable::subscription_request;
 use crate::codec::Structure;
 use crate::codec::structures::{
     BrokerInfo, ConsumerInfo, Destination, DestinationOperation, TransactionInfo, TransactionOperation,
@@ -138,12 +138,7 @@ impl Source {
     /// Returns the durable subscriptions of all clients, as ActiveMQ lists them for a network connector.
     pub async fn subscriptions(&self) -> Result<Vec<Subscription>, ProviderError> {
         // Recent versions answer only if the request precedes the login, and older ones answer at any time.
-        let request = BrokerInfo {
-            network_connection: true,
-            network_properties: Some(SYNC_DURABLE_SUBSCRIPTIONS.into()),
-            ..BrokerInfo::default()
-        };
-        let mut wire = self.log_in(None, Some(request)).await?;
+        let mut wire = self.log_in(None, Some(subscription_request())).await?;
         let mut listed = None;
         wire.settle(|structure| {
             if let Structure::BrokerSubscriptionInfo(list) = structure {
