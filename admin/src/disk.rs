@@ -19,6 +19,7 @@ impl DiskGauge {
     pub(crate) async fn read(&self, status: &BrokerStatus) -> Storage {
         let (store, temp) = (status.store.as_ref(), status.temp_storage.as_ref());
         let mut storage = Storage {
+            has_store: status.has_store,
             store_used: store.map(|it| it.used),
             store_limit: store.and_then(|it| it.limit),
             temp_used: temp.map(|it| it.used),

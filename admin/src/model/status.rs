@@ -73,6 +73,8 @@ pub struct Overview {
 /// The broker's use of disk space, in bytes. A value is absent if it does not apply to the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Storage {
+    /// Whether the broker keeps its persistent messages in a journal or a database, rather than only in memory.
+    pub has_store: bool,
     /// The size of the journal, including the space that it reserves within `store_limit`.
     pub store_used: Option<u64>,
     /// The value of `broker.store.store_limit`.

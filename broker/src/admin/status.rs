@@ -17,6 +17,8 @@ pub struct BrokerStatus {
     pub memory_used: u64,
     /// The configured memory limit, in bytes.
     pub memory_limit: u64,
+    /// Whether the broker has a store that keeps its persistent messages, rather than only memory.
+    pub has_store: bool,
     /// The reason why the store is rejecting new messages, if it is full.
     pub store_full: Option<String>,
     /// The disk space of the journal, or `None` if the messages are in memory or in a database.

@@ -75,7 +75,11 @@ impl Options {
             self.endpoint.client()?.with_timeout(Duration::from_secs(u64::from(self.drain_timeout.get())));
         // An empty import checks the login and the permission before ActiveMQ is touched.
         import(&api, None, Vec::new())?;
-        check_store(&api)?;
+        ensure!(
+            api.get::<Overview>("overview")?.storage.has_store,
+            "the drain needs a Corriere broker with `broker.data_directory` or `broker.store.url`, because it will hold \
+             the only copy of each message"
+        );
         // Reading a misspelt queue would create it, and report that it is empty.
         if !self.queue.is_empty()
             && let Some(survey) = Box::pin(source.survey()).await.context(SURVEY_FAILURE)?
@@ -114,22 +118,6 @@ fn password(user: &str) -> Result<String> {
     }
     ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set ACTIVEMQ_PASSWORD");
     Ok(rpassword::prompt_password(format!("Password for {user} on ActiveMQ: "))?)
-}
-
-/// Fails unless Corriere has a store, because it will hold the only copy of each message.
-fn check_store(api: &Api) -> Result<()> {
-    let overview: Overview = api.get("overview")?;
-    if overview.storage.store_used.is_some() {
-        return Ok(());
-    }
-    // Without a journal, only the reason for refusing a backup tells a database from memory.
-    if let Err(reason) = api.request(Method::POST, "backup", Vec::<u8>::new())
-        && !reason.to_string().contains("in a database")
-    {
-        let refusal = "the drain needs a Corriere broker with `broker.data_directory` or `broker.store.url`";
-        return Err(reason.context(refusal));
-    }
-    Ok(())
 }
 
 /// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not enough, because

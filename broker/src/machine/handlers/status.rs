@@ -33,6 +33,7 @@ impl Machine {
         BrokerStatus {
             memory_used: self.cache.used(),
             memory_limit: self.cache.limit(),
+            has_store: self.pager.is_enabled(),
             store_full: self.admission.store_full_reason().map(str::to_owned),
             store: None,
             temp_storage: None,
