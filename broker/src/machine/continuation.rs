@@ -46,6 +46,8 @@ pub(crate) enum OnStored {
     Enqueued(RequestId),
     /// Reply to the request that has opened an existing mailbox.
     MailboxResumed { mailbox: u64, request: RequestId },
+    /// Enqueue the will with this number and forget it, or try again later if the write failed.
+    Will { number: u64, routed: RoutedMessage },
     /// Rename a durable subscription.
     Rename(Box<Swap>),
     /// Pause or resume a queue.

@@ -1,19 +1,22 @@
 //! Mailboxes, wills, and the records that persist them and retained messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
-use corriere_broker::store::{LifetimeStats, Recovered, RecoveredSubscription, StoreOperation, StoredId};
+use corriere_broker::store::{
+    LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError, StoreOperation,
+    StoredId,
+};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
     MailboxFilter, OpenMailbox, ProviderError,
 };
-use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Value};
+use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
 
 use crate::harness::{Consumer, Harness, message, non_persistent, sequences, window};
 
@@ -76,6 +79,12 @@ fn retained(name: &str, sequence: u64) -> Message {
     message
 }
 
+fn persistent_retained(name: &str, sequence: u64) -> Message {
+    let mut message = retained(name, sequence);
+    message.headers_mut().delivery_mode = DeliveryMode::Persistent;
+    message
+}
+
 /// Returns the records that are in the store, oldest first.
 fn records(harness: &Harness) -> Vec<(StoredId, Arc<Message>)> {
     let mut records = BTreeMap::new();
@@ -93,9 +102,9 @@ fn records(harness: &Harness) -> Vec<(StoredId, Arc<Message>)> {
     records.into_iter().collect()
 }
 
-/// Returns a broker that has recovered the subscriptions of `before` without their messages, and awaits the records.
+/// Returns a broker that has recovered the subscriptions of `before`, and awaits the records.
 fn crash(before: &Harness) -> Harness {
-    let mut subscriptions = BTreeMap::new();
+    let (mut subscriptions, mut removed, mut last_id) = (BTreeMap::new(), BTreeSet::new(), StoredId(0));
     for operation in &before.operations {
         match operation.clone() {
             StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
@@ -114,15 +123,27 @@ fn crash(before: &Harness) -> Harness {
                 subscriptions.insert(subscription, recovered);
             }
             StoreOperation::RemoveSubscription(name) => drop(subscriptions.remove(&name)),
+            StoreOperation::Append { stored, recipients, .. } => {
+                last_id = last_id.max(stored.nth(recipients.len() - 1));
+            }
+            StoreOperation::Remove { stored, .. } => _ = removed.insert(stored),
             _ => {}
         }
     }
+    for (name, subscription) in &mut subscriptions {
+        let recipient = Recipient::Subscription(name.clone());
+        subscription.messages =
+            before.scan(&ScanRange { recipient, priority: None, sequences: 1..=u64::MAX });
+        subscription.last_sequence = subscription.messages.len() as u64;
+        subscription.messages.retain(|message| !removed.contains(&message.stored));
+    }
     let subscriptions = subscriptions.into_values().collect();
-    let recovered = Recovered { subscriptions, last_id: StoredId(10_000), ..Recovered::default() };
-    let mut machine = Machine::recovered(BrokerConfig::default(), recovered, false, before.now);
+    let recovered = Recovered { subscriptions, last_id, ..Recovered::default() };
+    let mut machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
     machine.await_records();
     let mut after = Harness::from_machine(machine);
     after.now = before.now;
+    after.operations.clone_from(&before.operations);
     after
 }
 
@@ -130,6 +151,32 @@ fn restart(before: &Harness) -> Harness {
     let mut after = crash(before);
     after.step(Input::RecordsLoaded { records: records(before), is_last: true });
     after
+}
+
+/// Restarts the broker as if it had crashed when the store had only the first `count` operations.
+fn restart_after(before: &Harness, count: usize) -> Harness {
+    let mut stored = Harness::new();
+    (stored.now, stored.operations) = (before.now, before.operations[..count].to_vec());
+    restart(&stored)
+}
+
+/// Lets a few seconds pass, and returns the sequence numbers that `mailbox` has received.
+fn receive_all(harness: &mut Harness, mailbox: Consumer) -> Vec<u64> {
+    for _ in 0..10 {
+        harness.now = harness.now.saturating_add(Duration::from_millis(300));
+        harness.step(Input::Tick);
+        harness.finish_postponed();
+        harness.complete_loads();
+    }
+    sequences(&harness.received(mailbox))
+}
+
+/// Fails the batches that a paused store is holding, and lets later ones succeed.
+fn reject_pending(harness: &mut Harness) {
+    while !harness.pending_batches.is_empty() {
+        harness.complete_batch(Err(StoreError::Io("rejected".to_owned())));
+    }
+    harness.store_paused = false;
 }
 
 #[test]
@@ -292,6 +339,45 @@ fn will_of_a_connection_that_a_crash_has_ended_is_published_after_the_restart() 
     let mut after = restart(&harness);
     let (watcher, _) = open(&mut after, "watcher", durable());
     assert_eq!(sequences(&after.received(watcher)), [1]);
+}
+
+/// Opens a mailbox that watches the wills, and one with a retained will that ends with its connection.
+fn watcher_and_device(harness: &mut Harness) -> (Consumer, Consumer) {
+    let (watcher, _) = open(harness, "watcher", durable());
+    bind(harness, watcher, filter("wills"));
+    let will = Some(Arc::new(persistent_retained("wills", 1)));
+    let (device, _) = open(harness, "device", OpenMailbox { expiry: Duration::ZERO, will, ..durable() });
+    (watcher, device)
+}
+
+#[test]
+fn will_is_published_once_and_retained_after_a_crash_at_any_batch() {
+    let mut harness = Harness::new();
+    let (_, device) = watcher_and_device(&mut harness);
+    let first = harness.batch_ends.len() - 1;
+    disconnect(&mut harness, device.connection);
+
+    for &count in &harness.batch_ends[first..] {
+        let mut after = restart_after(&harness, count);
+        let (watcher, _) = open(&mut after, "watcher", durable());
+        assert_eq!(receive_all(&mut after, watcher), [1], "after {count} operations");
+        let (late, _) = open(&mut after, "late", durable());
+        bind(&mut after, late, filter("wills"));
+        assert_eq!(receive_all(&mut after, late), [1], "after {count} operations");
+    }
+}
+
+#[test]
+fn will_that_the_store_rejects_is_published_later_and_only_once() {
+    let mut harness = Harness::new();
+    let (watcher, device) = watcher_and_device(&mut harness);
+    harness.store_paused = true;
+    disconnect(&mut harness, device.connection);
+    reject_pending(&mut harness);
+    assert!(harness.received(watcher).is_empty());
+    assert_eq!(receive_all(&mut harness, watcher), [1]);
+    harness.ack(watcher, 1, 1, AckKind::Individual);
+    assert_eq!(harness.machine.memory_used(), 0);
 }
 
 #[test]

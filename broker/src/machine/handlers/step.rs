@@ -468,6 +468,7 @@ impl Machine {
                 OnStored::Record(record) => self.on_record_stored(*record, outcome),
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
                 OnStored::MailboxResumed { mailbox, request } => self.confirm_resumed(mailbox, request),
+                OnStored::Will { number, routed } => self.on_will_stored(number, routed, outcome.is_ok()),
                 OnStored::Pause { queue, is_paused } => {
                     if outcome.is_ok() {
                         self.set_paused(queue, is_paused);

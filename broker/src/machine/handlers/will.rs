@@ -1,7 +1,7 @@
 //! Wills: the messages that the broker publishes for a mailbox whose connection has ended.
 //!
 //! A will is stored while its connection is open, so a restart publishes the wills of the connections that a crash
-//! has ended. A crash during the publication can publish a will twice.
+//! has ended. One store batch publishes a will, retains it and deletes its record, so a crash cannot repeat it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,19 @@ use super::routing::check_sendable;
 use super::send::no_destination;
 use crate::internal;
 use crate::machine::budget::COPY_COST;
+use crate::machine::cache::RoutedMessage;
+use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::footprint::weight;
-use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
+use crate::machine::ids::{ConnectionKey, NO_CONNECTION, Target};
 use crate::machine::mailboxes::Will;
 use crate::machine::records::RecordKey;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::store::EnqueueReason;
 
-/// The time after which a will that is waiting for memory tries again.
+/// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl Machine {
@@ -129,16 +132,34 @@ impl Machine {
         if !self.make_space_for_firing(&message, &target, false) {
             return self.timers.insert(now.saturating_add(RETRY_DELAY), Timer::Will(number));
         }
-        self.mailboxes.remove_will(number);
         self.create_transient_topic(&target);
-        match self.route_send(message, NO_CONNECTION) {
-            // Like a dead letter, a will has no sender who could repeat it if the store is full.
-            Some(routed) => self.store_dead_letter(routed, None),
-            None => self.report_discard(&target, DiscardReason::TemporaryDeleted),
+        let Some(routed) = self.route_send(message, NO_CONNECTION) else {
+            self.report_discard(&target, DiscardReason::TemporaryDeleted);
+            return self.cancel_will(number);
+        };
+        let mut topics = Vec::new();
+        for part in std::iter::once(&routed).chain(&routed.forwards) {
+            if let (Target::Topic(_), Some(body)) = (part.target, part.message.body()) {
+                topics.push((part.target, Arc::clone(body)));
+            }
         }
-        // Only a transfer is written after the transfer of the message.
-        if let Some((operation, continuation)) = self.prepare_record(RecordKey::Will(number), None) {
-            self.writes.record_transfer(vec![operation], continuation);
+        // Like a dead letter, a will has no sender who could repeat it if the store is full.
+        let append = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None);
+        self.writes.begin_batch(append, OnStored::Will { number, routed });
+        self.add_record(RecordKey::Will(number), None);
+        for (topic, body) in topics {
+            self.store_retained_early(topic, &body);
+        }
+    }
+
+    /// Ends the publication of a will. Nothing can cancel the will in the meantime, because its delay is over.
+    pub(super) fn on_will_stored(&mut self, number: u64, routed: RoutedMessage, is_stored: bool) {
+        if is_stored {
+            self.mailboxes.remove_will(number);
+            self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
+        } else {
+            self.cache.release_routed(routed);
+            self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
         }
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct Harness {
     moves: VecDeque<bool>,
     /// All operations submitted to the store.
     pub(crate) operations: Vec<StoreOperation>,
+    /// The length of `operations` after each batch. A crash can leave any of these prefixes in the store.
+    pub(crate) batch_ends: Vec<usize>,
     /// Whether batches wait for [`Harness::complete_batch`] instead of completing immediately.
     pub(crate) store_paused: bool,
     /// How many times the broker has asked a full store to start accepting new messages again.
@@ -128,6 +130,7 @@ impl Harness {
             pending_batches: VecDeque::new(),
             moves: VecDeque::new(),
             operations: Vec::new(),
+            batch_ends: Vec::new(),
             store_paused: false,
             resume_count: 0,
             wake_at: None,
@@ -156,6 +159,7 @@ impl Harness {
             self.pending_batches.push_back(batch);
             self.moves.push_back(operations.iter().any(is_moved_in));
             self.operations.extend(operations);
+            self.batch_ends.push(self.operations.len());
         }
         self.loads.extend(effects.load);
         self.scans.extend(effects.scan);
