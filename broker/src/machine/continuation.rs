@@ -8,6 +8,7 @@ use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::destinations::Swap;
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
+use super::mailboxes::ReplayWrite;
 use super::records::Record;
 use super::scheduler::Firing;
 use super::store_writes::Continuation;
@@ -48,6 +49,8 @@ pub(crate) enum OnStored {
     MailboxResumed { mailbox: u64, request: RequestId },
     /// Enqueue the will with this number and forget it, or try again later if the write failed.
     Will { number: u64, routed: RoutedMessage },
+    /// Enqueue the copies of retained messages in a mailbox, and continue their replay.
+    Replay(Box<ReplayWrite>),
     /// Rename a durable subscription.
     Rename(Box<Swap>),
     /// Pause or resume a queue.
@@ -65,7 +68,11 @@ pub(crate) enum OnStored {
 
 impl Continuation for OnStored {
     fn has_own_request(&self) -> bool {
-        matches!(self, Self::Send { .. } | Self::TransactedSend { .. } | Self::Decision { .. })
+        // No request waits for the copies of a replay, so that a full store cannot fail a subscription.
+        matches!(
+            self,
+            Self::Send { .. } | Self::TransactedSend { .. } | Self::Decision { .. } | Self::Replay(_)
+        )
     }
 
     fn is_append(&self) -> bool {
@@ -76,6 +83,7 @@ impl Continuation for OnStored {
                 | Self::AdminTransfer { .. }
                 | Self::Import { .. }
                 | Self::Firing(_)
+                | Self::Replay(_)
         )
     }
 }

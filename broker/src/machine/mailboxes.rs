@@ -14,9 +14,11 @@ use corriere_core::quota::Charge;
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
 use hashlink::DefaultHashBuilder;
 
+use super::cache::RoutedMessage;
 use super::destinations::Replay;
 use super::footprint;
 use super::ids::{ConnectionKey, QueueKey, Target};
+use crate::store::StoredId;
 
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
 pub(crate) const GROUP_MARKER: &str = "$corriere.group.";
@@ -74,6 +76,40 @@ impl Filter {
     }
 }
 
+impl Replay {
+    pub(crate) fn to_record(&self) -> Message {
+        let mut record = Message::new(Body::Empty);
+        record.headers_mut().destination = Some(self.filter.clone());
+        set_number(&mut record, "lastId", self.last_id.0);
+        if let Some(after) = &self.after {
+            record.properties_mut_unchecked().set_unchecked("after", Value::String(Arc::clone(after)));
+        }
+        record
+    }
+
+    pub(crate) fn recovered(record: &Message) -> Option<Self> {
+        Some(Self {
+            filter: record.headers().destination.clone()?,
+            after: record.properties().get("after").and_then(Value::as_str).map(Arc::<str>::from),
+            last_id: StoredId(number_in(record, "lastId")?),
+            is_stored: true,
+        })
+    }
+}
+
+/// A batch of a replay that is being written to the store.
+#[derive(Debug)]
+pub(crate) struct ReplayWrite {
+    pub(crate) mailbox: u64,
+    pub(crate) queue: QueueKey,
+    pub(crate) filter_id: u64,
+    /// The copies and the names of their topics.
+    pub(crate) copies: Vec<(Arc<str>, RoutedMessage)>,
+    /// The replay before and after the batch.
+    pub(crate) start: Replay,
+    pub(crate) rest: Option<Replay>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Mailbox {
     pub(crate) topic: Destination,
@@ -86,9 +122,11 @@ pub(crate) struct Mailbox {
     pub(crate) offline_since: Option<Timestamp>,
     /// The will of the last connection, while it waits for its delay.
     pub(crate) will: Option<u64>,
-    /// The filters that have not received all of their retained messages yet, and when that continues.
-    pub(crate) replays: BTreeMap<Destination, Replay>,
+    /// The ids of the filters that have not received all of their retained messages yet, and when that continues.
+    pub(crate) replays: BTreeMap<u64, Replay>,
     pub(crate) replay_due: Option<Timestamp>,
+    /// The replays that have left `replays` for a [`ReplayWrite`]. [`Replay::last_id`] tells those of one filter apart.
+    pub(crate) writing_replays: BTreeMap<u64, StoredId>,
     /// The filters are boxed because most mailboxes have few, and a map allocates room for eleven.
     filters: BTreeMap<FilterKey, Box<Filter>>,
     /// The entries that have been stored.
@@ -110,6 +148,7 @@ impl Mailbox {
             will: None,
             replays: BTreeMap::new(),
             replay_due: None,
+            writing_replays: BTreeMap::new(),
             filters: BTreeMap::new(),
             state: BTreeMap::new(),
             bytes: 0,
@@ -157,11 +196,14 @@ impl Mailbox {
 
     pub(crate) fn remove_filter(&mut self, key: &FilterKey) -> Option<Filter> {
         let filter = self.filters.remove(key)?;
-        if filter.shared.is_none() {
-            self.replays.remove(&filter.settings.topic);
-        }
         self.resize(0, footprint::of_filter(&filter.settings));
         Some(*filter)
+    }
+
+    /// Ends the replay to the filter `id`, if there is one. Returns whether it has a record.
+    pub(crate) fn cancel_replay(&mut self, id: u64) -> bool {
+        let is_stored = self.replays.remove(&id).is_some_and(|replay| replay.is_stored);
+        self.writing_replays.remove(&id).is_some() || is_stored
     }
 
     /// Applies a stored record of the state. `None` is a deletion.

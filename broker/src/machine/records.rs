@@ -33,6 +33,8 @@ pub(crate) enum MailboxPart {
     Lifetime,
     Filter(u64),
     State(u32),
+    /// The unfinished replay of retained messages to the filter with this id.
+    Replay(u64),
 }
 
 impl fmt::Display for RecordKey {
@@ -43,6 +45,7 @@ impl fmt::Display for RecordKey {
             Self::Mailbox(number, MailboxPart::Lifetime) => write!(f, "mailbox {number}"),
             Self::Mailbox(number, MailboxPart::Filter(id)) => write!(f, "filter {number} {id}"),
             Self::Mailbox(number, MailboxPart::State(key)) => write!(f, "state {number} {key}"),
+            Self::Mailbox(number, MailboxPart::Replay(id)) => write!(f, "replay {number} {id}"),
         }
     }
 }
@@ -57,6 +60,7 @@ impl RecordKey {
             "mailbox" => MailboxPart::Lifetime,
             "filter" => MailboxPart::Filter(detail.parse().ok()?),
             "state" => MailboxPart::State(detail.parse().ok()?),
+            "replay" => MailboxPart::Replay(detail.parse().ok()?),
             _ => return None,
         };
         Some(Self::Mailbox(number.parse().ok()?, part))

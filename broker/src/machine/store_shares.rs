@@ -39,6 +39,11 @@ impl StoreShares {
         (self.used(user) + bytes > share).then_some(share)
     }
 
+    /// Returns how many more bytes `user` can store, which is `u64::MAX` unless the store is nearly full.
+    pub(crate) fn remaining(&self, user: Option<&str>) -> u64 {
+        self.bytes_per_user.map_or(u64::MAX, |share| share.saturating_sub(self.used(user)))
+    }
+
     pub(crate) fn used(&self, user: Option<&str>) -> u64 {
         self.ledger.account(user.unwrap_or_default()).used(Resource::BufferedBytes)
     }

@@ -62,9 +62,12 @@ fn filter(name: &str) -> MailboxFilter {
     MailboxFilter { topic: topic(name), group: None, collects_offline: true, options: 7 }
 }
 
+fn bind_command(filter: MailboxFilter) -> Command {
+    command(MailboxCommand::Bind { filter, replays_retained: true, consumer: None })
+}
+
 fn bind(harness: &mut Harness, mailbox: Consumer, filter: MailboxFilter) {
-    let bind = MailboxCommand::Bind { filter, replays_retained: true, consumer: None };
-    harness.call_ok(mailbox.connection, command(bind));
+    harness.call_ok(mailbox.connection, bind_command(filter));
 }
 
 fn disconnect(harness: &mut Harness, connection: ConnectionKey) {
@@ -493,6 +496,141 @@ fn many_retained_messages_are_replayed_in_several_steps() {
     }
     received.extend(sequences(&harness.received(mailbox)));
     assert_eq!(received, (1..=3_000).collect::<Vec<u64>>());
+}
+
+/// Retains the persistent messages 1 to `count` on `state.001` and so on. Returns their sender and an empty mailbox.
+fn retain_states(harness: &mut Harness, count: u64) -> (ConnectionKey, Consumer) {
+    let sender = harness.connect();
+    for n in 1..=count {
+        harness.send(sender, persistent_retained(&format!("state.{n:03}"), n));
+    }
+    (sender, open(harness, "device", OpenMailbox { prefetch: 1_000, ..durable() }).0)
+}
+
+/// Resumes the mailbox of [`retain_states`], and returns what it receives.
+fn resume_device(harness: &mut Harness) -> Vec<u64> {
+    let (mailbox, contents) = open(harness, "device", OpenMailbox { prefetch: 1_000, ..durable() });
+    assert!(contents.is_some());
+    receive_all(harness, mailbox)
+}
+
+#[test]
+fn durable_mailbox_gets_each_retained_message_once_after_a_crash_at_any_batch() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let (_, mailbox) = retain_states(&mut harness, 520);
+    let (first, expected) = (harness.batch_ends.len(), (1..=520).collect::<Vec<u64>>());
+    bind(&mut harness, mailbox, filter("state.*"));
+    assert_eq!(receive_all(&mut harness, mailbox), expected);
+
+    for &count in &harness.batch_ends[first..] {
+        let mut after = restart_after(&harness, count);
+        assert_eq!(resume_device(&mut after), expected, "after {count} operations");
+    }
+}
+
+#[test]
+fn replay_waits_for_a_full_store_and_skips_later_messages_after_a_restart() {
+    let mut harness = Harness::new();
+    let (sender, mailbox) = retain_states(&mut harness, 2);
+    harness.step(Input::StoreFull { reason: "no space".into() });
+    bind(&mut harness, mailbox, filter("state.*"));
+    assert!(receive_all(&mut harness, mailbox).is_empty());
+    disconnect(&mut harness, mailbox.connection);
+    harness.advance(Duration::from_millis(100));
+    let soon = harness.now.saturating_add(Duration::from_millis(100));
+    assert!(harness.wake_at.is_none_or(|at| at > soon), "an offline mailbox should not poll");
+
+    harness.step(Input::StoreSpaceAvailable);
+    harness.send(sender, persistent_retained("state.002", 3));
+    assert_eq!(resume_device(&mut restart(&harness)), [3, 1]);
+}
+
+#[test]
+fn replay_is_repeated_if_the_store_rejects_its_copies() {
+    let mut harness = Harness::new();
+    let (_, mailbox) = retain_states(&mut harness, 2);
+    harness.store_paused = true;
+    let request = harness.submit(mailbox.connection, bind_command(filter("state.*")));
+    assert_eq!(harness.outcome(request), None);
+    harness.complete_batch(Ok(()));
+    reject_pending(&mut harness);
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    assert_eq!(harness.machine.memory_used(), 0);
+    assert_eq!(receive_all(&mut harness, mailbox), [1, 2]);
+}
+
+#[test]
+fn repeated_replays_stay_within_the_share_of_a_nearly_full_store() {
+    let mut harness = Harness::new();
+    let (sender, mailbox) = retain_states(&mut harness, 0);
+    let mut large = persistent_retained("large", 1);
+    *large.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 10_000]));
+    harness.send(sender, large);
+    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
+    for _ in 0..5 {
+        bind(&mut harness, mailbox, filter("large"));
+    }
+    assert_eq!(receive_all(&mut harness, mailbox), [1]);
+    harness.ack(mailbox, 1, 1, AckKind::Individual);
+    assert_eq!(receive_all(&mut harness, mailbox), [1]);
+}
+
+#[test]
+fn retained_copy_never_follows_the_message_that_replaces_it() {
+    let mut harness = Harness::new();
+    let (sender, mailbox) = retain_states(&mut harness, 1);
+    // A message that needs no store overtakes the write of the copy.
+    harness.store_paused = true;
+    harness.submit(mailbox.connection, bind_command(filter("state.*")));
+    harness.send(sender, retained("state.001", 2));
+    harness.store_paused = false;
+    assert_eq!(receive_all(&mut harness, mailbox), [2]);
+
+    // The newer message is being written when the filter is bound again.
+    harness.store_paused = true;
+    harness.send(sender, persistent_retained("state.001", 3));
+    harness.submit(mailbox.connection, bind_command(filter("state.*")));
+    harness.store_paused = false;
+    assert_eq!(receive_all(&mut harness, mailbox), [3, 3]);
+    assert_eq!(resume_device(&mut restart(&harness)), [3, 3]);
+}
+
+#[test]
+fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_record() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let (_, mailbox) = retain_states(&mut harness, 520);
+    harness.store_paused = true;
+    harness.submit(mailbox.connection, bind_command(filter("state.*")));
+    harness.submit(mailbox.connection, bind_command(filter("state.*")));
+    harness
+        .submit(mailbox.connection, command(MailboxCommand::Unbind { topic: topic("state.*"), group: None }));
+    harness.store_paused = false;
+    assert!(!receive_all(&mut harness, mailbox).contains(&520));
+    // Only the lifetime of the mailbox is left beside the retained messages.
+    assert_eq!(records(&harness).len(), 521);
+
+    harness.store_paused = true;
+    harness.submit(mailbox.connection, bind_command(filter("state.001")));
+    harness.step(Input::Disconnected { connection: mailbox.connection });
+    harness.finish_postponed();
+    harness.now = harness.now.saturating_add(MINUTE);
+    harness.step(Input::Tick);
+    harness.store_paused = false;
+    receive_all(&mut harness, mailbox);
+    assert!(harness.machine.durable_subscriptions().is_empty());
+    assert_eq!((records(&harness).len(), harness.machine.memory_used()), (520, 0));
+}
+
+#[test]
+fn filter_without_retained_messages_needs_only_its_own_record() {
+    let mut harness = Harness::new();
+    let (_, mailbox) = retain_states(&mut harness, 1);
+    let before = harness.operations.len();
+    bind(&mut harness, mailbox, filter("other.*"));
+    bind(&mut harness, mailbox, filter("other.*"));
+    assert_eq!(harness.operations.len(), before + 1);
 }
 
 #[test]

@@ -33,7 +33,8 @@ pub enum MailboxCommand {
     Bind {
         /// The filter.
         filter: MailboxFilter,
-        /// Whether to add the matching messages that were published with [`RETAIN`](crate::message::RETAIN).
+        /// Whether to add the matching messages that were published with [`RETAIN`](crate::message::RETAIN). They can
+        /// arrive after the command has completed. A durable mailbox gets the persistent ones even if the broker restarts.
         replays_retained: bool,
         /// The id and the prefetch of a consumer to open on the filter's group.
         consumer: Option<(SubscriptionId, u32)>,

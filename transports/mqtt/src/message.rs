@@ -207,8 +207,6 @@ pub(crate) fn qos_of(message: &Message) -> QoS {
         Ok(Some(1)) => QoS::AtLeastOnce,
         Ok(Some(2)) => QoS::ExactlyOnce,
         _ if message.headers().is_persistent() => QoS::ExactlyOnce,
-        // The copy of a retained message for a durable subscription is never persistent.
-        _ if is_replayed(message) => QoS::AtLeastOnce,
         _ => QoS::AtMostOnce,
     }
 }

@@ -17,4 +17,4 @@ pub(crate) use publications::{Publication, Publications};
 pub(crate) use reaper::Reaper;
 pub(crate) use registry::{Destinations, QueueSearch};
 pub(crate) use renames::Swap;
-pub(crate) use retained::{Replay, RetainedMessages};
+pub(crate) use retained::{Replay, ReplayBatch, RetainedMessages};

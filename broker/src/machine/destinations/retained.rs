@@ -15,7 +15,10 @@ use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId, Timestamp, Value};
 
+use crate::machine::budget::{COPY_COST, NAME_COST};
+use crate::machine::cache::ENTRY_BYTES;
 use crate::producers::sender;
+use crate::store::StoredId;
 
 /// The budget of all policies, and that of each user's flagged messages, is `memory_limit / BUDGET_DIVISOR` bytes.
 const BUDGET_DIVISOR: u64 = 8;
@@ -29,20 +32,33 @@ const BATCH_TOPICS: usize = 512;
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// How far the flagged messages for a filter have been replayed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Replay {
+    pub(crate) filter: Destination,
     /// The last topic that was visited.
-    after: Option<Arc<str>>,
-    /// The filter has received the messages with higher numbers when they were published.
-    last_number: u64,
+    pub(crate) after: Option<Arc<str>>,
+    /// The filter has received the messages with higher ids when they were published.
+    pub(crate) last_id: StoredId,
+    /// Whether the replay has a record, and its persistent copies are stored.
+    pub(crate) is_stored: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplayBatch {
-    pub(crate) messages: Vec<Arc<Message>>,
+    /// The messages and the names of their topics.
+    pub(crate) messages: Vec<(Arc<str>, Arc<Message>)>,
     pub(crate) visited_topics: usize,
     /// `None` if the replay is complete.
     pub(crate) rest: Option<Replay>,
+    /// Whether the next message must wait for the store.
+    pub(crate) is_blocked: bool,
+}
+
+impl ReplayBatch {
+    /// Returns the work of finding and copying the messages.
+    pub(crate) fn cost(&self) -> u64 {
+        NAME_COST * (1 + self.visited_topics as u64) + COPY_COST * self.messages.len() as u64
+    }
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +87,9 @@ pub(crate) struct RetainedMessages {
 struct History {
     /// The key in `RetainedMessages::messages` of the latest message published with the [`RETAIN`] property.
     flagged: Option<u64>,
+    /// The id with which that message was routed, or after a restart that of its record. Both tell whether a filter
+    /// was bound before the message was published.
+    flagged_id: StoredId,
     /// The most recent messages that were published without the `RETAIN` property, oldest first.
     recent: VecDeque<u64>,
 }
@@ -134,11 +153,11 @@ impl RetainedMessages {
 
     /// Makes the flagged `message` the retained message of `topic`. Returns `false` if it exceeds even the overdraft.
     /// The topic then has no retained message, rather than an outdated one.
-    pub(crate) fn record_flagged(&mut self, topic: &Destination, message: &Message) -> bool {
+    pub(crate) fn record_flagged(&mut self, topic: &Destination, message: &Message, id: StoredId) -> bool {
         let message = to_retained(message);
         let fits = self.fits(topic, &message, self.overdraft_bytes());
         if fits && message.body().size() > 0 {
-            self.insert_flagged(topic, message);
+            self.insert_flagged(topic, message, id);
         } else if let Some(outdated) = self.flagged_number(topic.name()) {
             self.remove(outdated);
         }
@@ -146,11 +165,11 @@ impl RetainedMessages {
     }
 
     /// Restores a stored message, even if the memory limit is lower than before the restart.
-    pub(crate) fn recover(&mut self, topic: &Destination, message: &Message) {
-        self.insert_flagged(topic, to_retained(message));
+    pub(crate) fn recover(&mut self, topic: &Destination, message: &Message, id: StoredId) {
+        self.insert_flagged(topic, to_retained(message), id);
     }
 
-    fn insert_flagged(&mut self, topic: &Destination, message: Message) {
+    fn insert_flagged(&mut self, topic: &Destination, message: Message, id: StoredId) {
         self.last_number += 1;
         let (number, size) = (self.last_number, flagged_size(topic, &message));
         self.flagged_bytes += size;
@@ -159,7 +178,9 @@ impl RetainedMessages {
             self.expiring.insert((expiration, number));
         }
         self.messages.insert(number, (topic.clone(), Arc::new(message)));
-        if let Some(replaced) = self.history_mut(topic).flagged.replace(number) {
+        let history = self.history_mut(topic);
+        history.flagged_id = id;
+        if let Some(replaced) = history.flagged.replace(number) {
             self.remove(replaced);
         }
     }
@@ -205,31 +226,48 @@ impl RetainedMessages {
         numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()
     }
 
-    pub(crate) fn begin_replay(&self) -> Replay {
-        Replay { after: None, last_number: self.last_number }
-    }
-
-    /// Returns the next flagged messages of the topics that match `filter`.
-    pub(crate) fn continue_replay(&self, filter: &Destination, replay: &Replay) -> ReplayBatch {
+    /// Returns the next flagged messages of `replay`. Those that must be stored need at most `store_bytes` together.
+    pub(crate) fn continue_replay(&self, replay: &Replay, mut store_bytes: u64) -> ReplayBatch {
         let (mut batch, mut found, mut bytes) = (ReplayBatch::default(), BTreeMap::new(), 0);
-        for (topic, history) in self.candidates(filter, replay.after.as_deref()) {
-            batch.visited_topics += 1;
+        let (mut last_visited, mut is_complete) = (None, true);
+        for (topic, history) in self.candidates(&replay.filter, replay.after.as_deref()) {
             if let Some(number) = history.flagged
-                && number <= replay.last_number
-                && filter.includes(topic)
+                && history.flagged_id <= replay.last_id
+                && replay.filter.includes(topic)
                 && let Some((_, message)) = self.messages.get(&number)
             {
+                let is_stored = replay.is_stored && message.headers().is_persistent();
+                let needed = if is_stored { message.size() as u64 + ENTRY_BYTES } else { 0 };
+                // If the message is about to be replaced, its copy could arrive after the newer one.
+                if needed > store_bytes || self.early_writes.contains_key(topic.name()) {
+                    (batch.is_blocked, is_complete) = (true, false);
+                    break;
+                }
+                store_bytes -= needed;
                 bytes += message.size();
-                found.insert(number, Arc::clone(message));
+                found.insert(number, (topic.shared_name(), Arc::clone(message)));
             }
+            batch.visited_topics += 1;
+            last_visited = Some(topic);
             if batch.visited_topics >= BATCH_TOPICS || bytes >= BATCH_BYTES {
-                batch.rest =
-                    Some(Replay { after: Some(topic.shared_name()), last_number: replay.last_number });
+                is_complete = false;
                 break;
             }
         }
+        if !is_complete {
+            let mut rest = replay.clone();
+            if let Some(topic) = last_visited {
+                rest.after = Some(topic.shared_name());
+            }
+            batch.rest = Some(rest);
+        }
         batch.messages = found.into_values().collect();
         batch
+    }
+
+    /// Returns whether `topic` still has a flagged message that was published before `replay` began.
+    pub(crate) fn is_current(&self, topic: &str, replay: &Replay) -> bool {
+        self.topics.get(topic).is_some_and(|(_, it)| it.flagged.is_some() && it.flagged_id <= replay.last_id)
     }
 
     pub(crate) fn has_flagged(&self, topic: &str) -> bool {

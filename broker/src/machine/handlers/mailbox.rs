@@ -14,12 +14,12 @@ use corriere_core::{
     Body, Destination, DestinationKind, Message, SessionId, SubscriptionId, Timestamp, Value,
 };
 
-use super::access::STEP_INTERVAL;
 use super::step::Reply;
 use crate::internal;
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice};
-use crate::machine::budget::{CLOSE_COST, COPY_COST, NAME_COST};
+use crate::machine::budget::CLOSE_COST;
 use crate::machine::continuation::OnStored;
+use crate::machine::destinations::Replay;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
 use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
@@ -38,9 +38,6 @@ const MAX_FILTERS: usize = 10_000;
 
 /// The time after which the broker tries again to delete a subscription that still had unsettled messages.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The time after which retained messages that are waiting for memory try again.
-const REPLAY_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Machine {
     pub(super) fn handle_mailbox_command(
@@ -121,6 +118,7 @@ impl Machine {
         }
         // The previous connection's writes complete before the lifetime record, so the state is then up to date.
         self.writes.on_complete(OnStored::MailboxResumed { mailbox: number, request });
+        self.continue_replays(number);
         Ok(Reply::Deferred)
     }
 
@@ -204,14 +202,18 @@ impl Machine {
                 self.advise_filter(connection, attachment.session, &filter, is_durable);
             }
         }
-        if is_durable && !is_unchanged {
-            let key = RecordKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id));
-            self.write_record(key, Some(filter.to_record()));
+        let mut replay_record = None;
+        if replays_retained {
+            replay_record = self.begin_replay(attachment.mailbox, &filter);
+        }
+        if is_durable && (!is_unchanged || replay_record.is_some()) {
+            let key = |part| RecordKey::Mailbox(attachment.mailbox, part);
+            self.write_record(key(MailboxPart::Filter(id)), Some(filter.to_record()));
+            if replay_record.is_some() {
+                self.add_record(key(MailboxPart::Replay(id)), replay_record);
+            }
         }
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
-            if replays_retained {
-                mailbox.replays.insert(filter.settings.topic.clone(), self.retained.begin_replay());
-            }
             mailbox.insert_filter(filter);
         }
         self.continue_replays(attachment.mailbox);
@@ -240,45 +242,6 @@ impl Machine {
         match self.clients.account(connection) {
             Some(account) if weight > 0 => account.check(resource(mailbox.is_durable), weight),
             _ => Ok(()),
-        }
-    }
-
-    /// Adds retained messages to the mailbox `number` until the step's budget is spent or the memory is full.
-    pub(super) fn continue_replays(&mut self, number: u64) {
-        let Some(mailbox) = self.mailboxes.get_mut(number) else { return };
-        if let Some(due) = mailbox.replay_due.take() {
-            self.timers.remove(due, Timer::ReplayRetained(number));
-        }
-        // Taking the map also frees its memory once it is empty.
-        let (queue, mut replays) = (mailbox.queue, std::mem::take(&mut mailbox.replays));
-        let mut delay = STEP_INTERVAL;
-        while let Some((filter, replay)) = replays.pop_first() {
-            // Other clients' backlogs must not keep retained messages from a client that has consumed everything.
-            let has_backlog = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0);
-            if self.cache.used() >= self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 }) {
-                replays.insert(filter, replay);
-                delay = REPLAY_RETRY_DELAY;
-                break;
-            }
-            let batch = self.retained.continue_replay(&filter, &replay);
-            let cost = NAME_COST * batch.visited_topics as u64 + COPY_COST * batch.messages.len() as u64;
-            self.context.budget().charge(NAME_COST + cost);
-            for message in batch.messages {
-                self.enqueue_retained(queue, message);
-            }
-            if let Some(rest) = batch.rest {
-                replays.insert(filter, rest);
-            }
-            if self.context.budget().is_spent() {
-                break;
-            }
-        }
-        if !replays.is_empty()
-            && let Some(mailbox) = self.mailboxes.get_mut(number)
-        {
-            let due = self.context.now().saturating_add(delay);
-            (mailbox.replays, mailbox.replay_due) = (replays, Some(due));
-            self.timers.insert(due, Timer::ReplayRetained(number));
         }
     }
 
@@ -315,10 +278,14 @@ impl Machine {
         let number = self.attached(connection)?.0.mailbox;
         let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return Ok(()) };
         let Some(filter) = mailbox.remove_filter(key) else { return Ok(()) };
+        let has_replay_record = mailbox.cancel_replay(filter.id);
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
             self.write_record(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)), None);
+            if has_replay_record {
+                self.add_record(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)), None);
+            }
         }
         Ok(())
     }
@@ -573,7 +540,7 @@ impl Machine {
 
     pub(super) fn recover_mailbox_part(&mut self, number: u64, part: MailboxPart, record: Option<&Message>) {
         self.mailboxes.reserve_number(number);
-        if let MailboxPart::Filter(id) = part {
+        if let MailboxPart::Filter(id) | MailboxPart::Replay(id) = part {
             self.mailboxes.reserve_number(id);
         }
         let (Some(mailbox), Some(record)) = (self.mailboxes.get_mut(number), record) else { return };
@@ -588,6 +555,11 @@ impl Machine {
                 mailbox.insert_filter(filter);
                 if let Some(shared) = shared {
                     self.mailboxes.join_group(&shared);
+                }
+            }
+            MailboxPart::Replay(id) => {
+                if let Some(replay) = Replay::recovered(record).expected() {
+                    mailbox.replays.insert(id, replay);
                 }
             }
             // `on_record_stored` applies the state.

@@ -34,6 +34,7 @@ mod quota;
 mod record;
 mod recovery;
 mod rename;
+mod replay;
 mod requeue;
 mod routing;
 mod schedule;

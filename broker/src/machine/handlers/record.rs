@@ -18,7 +18,7 @@ use crate::store::{RemoveReason, StoreError, StoreOperation, StoredId};
 
 impl Machine {
     /// Returns the operation that sets or deletes the record of `key`, and the continuation that its batch needs.
-    pub(super) fn prepare_record(
+    fn prepare_record(
         &mut self,
         key: RecordKey,
         value: Option<Message>,
@@ -158,7 +158,7 @@ impl Machine {
         match (&record.key, &record.value) {
             (RecordKey::Retained(name), Some(message)) => {
                 if let Some(topic) = Destination::topic(name).ok().expected() {
-                    self.retained.recover(&topic, message);
+                    self.retained.recover(&topic, message, record.stored);
                 }
             }
             (RecordKey::Retained(_), None) => {}

@@ -16,7 +16,7 @@ use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
-use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
+use crate::store::{EnqueueReason, StoreError, StoreOperation, StoredId, SubscriptionName};
 
 impl Machine {
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
@@ -139,8 +139,8 @@ impl Machine {
     }
 
     /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
-    /// asks for it to be retained.
-    pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>) {
+    /// asks for it to be retained. `id` is the id with which it was routed.
+    pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>, id: StoredId) {
         let Some(topic) = self.retaining_topic(target) else { return };
         let count = self.destinations.limits(topic, Some(target)).retained_messages;
         let is_flagged = RetainedMessages::is_flagged(message);
@@ -150,7 +150,7 @@ impl Machine {
         let topic = topic.clone();
         let fits = if is_flagged {
             self.store_retained(&topic, message);
-            self.retained.record_flagged(&topic, message)
+            self.retained.record_flagged(&topic, message, id)
         } else {
             self.retained.record_recent(&topic, message, count)
         };

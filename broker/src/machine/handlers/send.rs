@@ -392,7 +392,7 @@ impl Machine {
             }
             Target::Topic(topic) => {
                 if let Some(body) = routed.message.body() {
-                    self.retain(routed.target, body);
+                    self.retain(routed.target, body, routed.message.id());
                 }
                 self.publish(topic, routed, reason, from, has_recipient);
             }

@@ -469,6 +469,7 @@ impl Machine {
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
                 OnStored::MailboxResumed { mailbox, request } => self.confirm_resumed(mailbox, request),
                 OnStored::Will { number, routed } => self.on_will_stored(number, routed, outcome.is_ok()),
+                OnStored::Replay(write) => self.on_replay_stored(*write, outcome.is_ok()),
                 OnStored::Pause { queue, is_paused } => {
                     if outcome.is_ok() {
                         self.set_paused(queue, is_paused);

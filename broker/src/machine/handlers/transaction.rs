@@ -218,7 +218,7 @@ impl Machine {
             self.cache.release(copy);
         }
         if let Some(body) = routed.message.body() {
-            self.retain(routed.target, body);
+            self.retain(routed.target, body, routed.message.id());
         }
         self.cache.release(routed.message);
     }
