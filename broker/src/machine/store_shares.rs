@@ -1,6 +1,6 @@
 //! The space that each user may fill while the store is nearly full, so that no user can block another.
 //!
-//! Only messages that are accepted during a shortage are charged, so other sends cost nothing. The charge travels with
+//! Sends are charged only during a shortage, and replayed retained messages always. The charge travels with
 //! the message, and is released when the last queue that stores it lets go of it.
 
 use std::sync::Arc;

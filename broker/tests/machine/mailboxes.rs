@@ -8,8 +8,8 @@ use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
 use corriere_broker::store::{
-    LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError, StoreOperation,
-    StoredId,
+    EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    StoreOperation, StoredId,
 };
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
@@ -574,6 +574,26 @@ fn repeated_replays_stay_within_the_share_of_a_nearly_full_store() {
     assert_eq!(receive_all(&mut harness, mailbox), [1]);
     harness.ack(mailbox, 1, 1, AckKind::Individual);
     assert_eq!(receive_all(&mut harness, mailbox), [1]);
+}
+
+#[test]
+fn repeated_replays_cannot_fill_a_store_without_a_limit() {
+    let (limit, size) = (BrokerConfig::default().memory_limit, 4_u32 << 20);
+    // Only a broker that can page out could store more than its memory holds.
+    let mut harness = restart(&Harness::new());
+    let sender = harness.connect();
+    let mut large = persistent_retained("large", 1);
+    *large.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; usize::try_from(size).unwrap()]));
+    harness.send(sender, large);
+    let (mailbox, _) = open(&mut harness, "device", OpenMailbox { prefetch: 1, ..durable() });
+    let fitting = limit / u64::from(size);
+    for _ in 0..3 * fitting {
+        bind(&mut harness, mailbox, filter("large"));
+    }
+    let is_copy =
+        |it: &&StoreOperation| matches!(it, StoreOperation::Append { reason: EnqueueReason::Copied, .. });
+    let copies = harness.operations.iter().filter(is_copy).count() as u64;
+    assert!((fitting / 2..=fitting).contains(&copies), "{copies} copies");
 }
 
 #[test]

@@ -59,13 +59,13 @@ impl Machine {
         let user = self.clients.allowance_user(connection);
         let mut delay = STEP_INTERVAL;
         while let Some((filter_id, replay)) = replays.pop_first() {
-            if !self.has_memory_for_replay(queue) {
+            let limit = self.replay_limit(queue);
+            if self.cache.used() >= limit {
                 replays.insert(filter_id, replay);
                 delay = RETRY_DELAY;
                 break;
             }
-            let is_full = self.admission.store_full_reason().is_some();
-            let store_bytes = if is_full { 0 } else { self.store_shares.remaining(user.as_deref()) };
+            let store_bytes = self.store_room_for_replay(user.as_deref(), limit);
             let batch = self.retained.continue_replay(&replay, store_bytes);
             self.context.budget().charge(batch.cost());
             let is_blocked = batch.is_blocked;
@@ -95,11 +95,20 @@ impl Machine {
         }
     }
 
-    /// Other clients' backlogs must not keep retained messages from a client that has consumed everything.
-    fn has_memory_for_replay(&self, queue: QueueKey) -> bool {
+    /// Returns the size at which a replay waits. Other clients' backlogs must not keep retained messages from a client
+    /// that has consumed everything.
+    fn replay_limit(&self, queue: QueueKey) -> u64 {
         let has_backlog = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0)
             || self.destinations.incoming(Target::Queue(queue)) > 0;
-        self.cache.used() < self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 })
+        self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 })
+    }
+
+    /// Stored copies can be paged out, so without `limit` a user who may only read could fill the disk by subscribing.
+    fn store_room_for_replay(&self, user: Option<&str>, limit: u64) -> u64 {
+        if self.admission.store_full_reason().is_some() {
+            return 0;
+        }
+        limit.saturating_sub(self.store_shares.used(user)).min(self.store_shares.remaining(user))
     }
 
     fn schedule_replays(&mut self, number: u64, delay: Duration) {
@@ -132,9 +141,7 @@ impl Machine {
             }
             let copy = self.cache.insert(message, topic);
             let mut routed = self.routed_to(Target::Queue(queue), copy);
-            if self.store_shares.is_enforced() {
-                self.charge_store_share(user, &mut routed);
-            }
+            self.charge_store_share(user, &mut routed);
             // A full store rejects a copy, and duplicate detection ignores its message id.
             appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
             copies.push((name, routed));
