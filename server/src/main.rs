@@ -98,8 +98,16 @@ enum Command {
 fn main() -> ExitCode {
     let Arguments { command, terminal } = Arguments::parse();
     let Err(error) = run(command, terminal) else { return ExitCode::SUCCESS };
-    terminal.report(&error);
+    if !is_closed_output(&error) {
+        terminal.report(&error);
+    }
     ExitCode::from(if error.is::<Incomplete>() { 1 } else { 2 })
+}
+
+/// Returns whether the reader of the output has left, as `head` does. Network errors have a context or another type.
+fn is_closed_output(error: &anyhow::Error) -> bool {
+    let outermost = error.chain().next().and_then(|error| error.downcast_ref::<io::Error>());
+    outermost.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 
 fn run(command: Command, terminal: Terminal) -> Result<()> {

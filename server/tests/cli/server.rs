@@ -1,5 +1,9 @@
 //! Tests of the broker's startup, configuration and shutdown.
 
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
@@ -94,6 +98,15 @@ fn user_added_with_the_user_command_can_log_in() {
 #[test]
 fn shell_completion_script_lists_the_subcommands() {
     assert!(finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions"));
+}
+
+#[test]
+fn command_whose_output_is_closed_fails_without_a_message() {
+    // Closing a pipe would be a race, because a process that another test is starting holds a copy of it.
+    let (output, _reader) = UnixStream::pair().unwrap();
+    output.shutdown(Shutdown::Write).unwrap();
+    let directory = tempdir().unwrap();
+    assert_eq!(finish(corriere(directory.path(), "check").stdout(OwnedFd::from(output)), "", 2), "");
 }
 
 #[test]
