@@ -16,7 +16,7 @@ use super::server::Server;
 
 /// The name and the title of each series. The first [`RESOURCES`] must not grow.
 const SERIES: [(&str, &str); 5] = [
-    ("memory", "Resident memory of the broker, in MiB"),
+    ("memory", "Memory of the broker without its program code, in MiB"),
     ("descriptors", "Open file descriptors of the broker"),
     ("disk", "Size of the data directory, in MiB"),
     ("backlog", "Confirmed messages that have not arrived yet"),
@@ -137,11 +137,13 @@ fn trimmed_mean(mut values: Vec<f64>) -> f64 {
     kept.iter().sum::<f64>() / kept.len() as f64
 }
 
-/// Returns the resident memory in MiB and the number of descriptors.
+/// Returns the anonymous memory in MiB and the number of descriptors. `VmRSS` could hide a leak, because it falls
+/// whenever the kernel evicts unused program code.
 fn measure_process(id: u32) -> Option<(f64, f64)> {
     let status = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
-    let kib: f64 = status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse().ok()?;
-    Some((kib / 1024.0, fs::read_dir(format!("/proc/{id}/fd")).ok()?.count() as f64))
+    let kib = |name: &str| status.split_once(name)?.1.split_whitespace().next()?.parse::<f64>().ok();
+    let memory = (kib("RssAnon:")? + kib("VmSwap:")?) / 1024.0;
+    Some((memory, fs::read_dir(format!("/proc/{id}/fd")).ok()?.count() as f64))
 }
 
 /// Files that the broker deletes meanwhile count as empty.
