@@ -6,8 +6,9 @@ use axum::BoxError;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::{BranchState, DurableSubscription, QueueCursor};
+use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, QueueCursor};
 use corriere_core::Destination;
+use corriere_core::provider::MAILBOX_TOPIC_PREFIX;
 use corriere_net::security::Permission;
 
 use crate::context::{Caller, missing};
@@ -20,7 +21,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Exports queues and durable subscriptions with their pending messages, as one JSON record per line.
 ///
 /// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
-/// XA branches, which only a backup contains. If a message cannot be read, the response is aborted before its `end` record.
+/// XA branches and the persistent MQTT sessions, which only a backup contains. If a message cannot be read, the response
+/// is aborted before its `end` record.
 #[utoipa::path(
     get, path = "/export", tag = "backup",
     params(DestinationQuery),
@@ -43,12 +45,21 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     }
     let is_included = |it: &Destination| !it.is_temporary() && only.as_ref().is_none_or(|only| only == it);
     let mut sections = VecDeque::new();
-    for queue in broker.destinations().iter().filter(|it| !it.is_topic() && is_included(it)) {
-        sections.push_back((Record::Queue { name: queue.name().to_owned() }, broker.browse(queue)));
+    for DestinationStatus { destination, is_paused, .. } in broker.status().destinations {
+        if !destination.is_topic() && is_included(&destination) {
+            let record = Record::Queue { name: destination.name().to_owned(), paused: is_paused };
+            sections.push_back((record, broker.browse(&destination)));
+        }
     }
+    let mut mqtt_sessions = 0;
     for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
         if let Some(topic) = &only {
             caller.require(Permission::Admin, topic)?;
+        }
+        // An import could not create this subscription, and its messages are useless without the session's state.
+        if subscription.topic.name().starts_with(MAILBOX_TOPIC_PREFIX) {
+            mqtt_sessions += 1;
+            continue;
         }
         let cursor = broker.subscription(&subscription.client_id, &subscription.name)?.browse();
         sections.push_back((Record::Subscription(definition(subscription)), cursor));
@@ -67,8 +78,8 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     };
     let mut preamble = VecDeque::from([header]);
     let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
-    if prepared > 0 {
-        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64 });
+    if prepared > 0 || mqtt_sessions > 0 {
+        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_sessions });
     }
     let exporter = Exporter { caller, preamble, sections, cursor: None, messages: 0, is_finished: false };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));

@@ -120,14 +120,21 @@ impl Importer {
             Record::Header { version, .. } => {
                 return Err(ApiError::bad_request(format!("unsupported export version {version}")));
             }
-            Record::Omitted { prepared_branches } => caller.audit.add("omitted_branches", prepared_branches),
-            Record::Queue { name } => {
+            Record::Omitted { prepared_branches, mqtt_sessions } => {
+                caller.audit.add("omitted_branches", prepared_branches);
+                caller.audit.add("omitted_mqtt_sessions", mqtt_sessions);
+            }
+            Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;
                 if self.declared_only {
                     check_declared(caller, &queue).await?;
                 }
                 caller.broker().create_destination(&queue).await?;
-                self.target = Some(caller.broker().queue(&name)?);
+                let target = caller.broker().queue(&name)?;
+                if paused {
+                    target.pause().await?;
+                }
+                self.target = Some(target);
                 self.result.queues += 1;
             }
             Record::Subscription(subscription) => {

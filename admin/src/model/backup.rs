@@ -24,15 +24,21 @@ pub enum Record {
         /// The time at which the export started, in milliseconds since the Unix epoch.
         time: u64,
     },
-    /// Warns that the broker had prepared XA branches. The export has neither them nor the messages that they sent.
+    /// Warns that the broker had state that only a backup can copy. The export has neither it nor its messages.
     Omitted {
         /// The number of prepared branches in the whole broker when the export started.
         prepared_branches: u64,
+        /// The number of persistent MQTT sessions.
+        #[serde(default)]
+        mqtt_sessions: u64,
     },
     /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {
         /// The queue name.
         name: String,
+        /// Whether an import pauses the queue. It never resumes one.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        paused: bool,
     },
     /// Declares a durable subscription. The `message` records that follow belong to this subscription.
     Subscription(SubscriptionDefinition),

@@ -272,7 +272,8 @@ impl Drain {
     }
 
     async fn move_queue(&mut self, name: &Arc<str>, survey: &Survey) -> Result<()> {
-        let (part, section) = (Part::Queue(Arc::clone(name)), Record::Queue { name: str::to_owned(name) });
+        let part = Part::Queue(Arc::clone(name));
+        let section = Record::Queue { name: str::to_owned(name), paused: false };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
             // A wildcard consumer leaves an empty queue with such a name, but a producer can also send to one.

@@ -37,26 +37,25 @@ impl Export {
         }
         let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
         let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
-        let omitted_branches = if is_piped {
+        let omissions = if is_piped {
             let mut out = io::stdout().lock();
-            let contents =
-                check_records(BufReader::new(body.into_reader()), &mut out).context("cannot export")?;
+            let contents = check_records(BufReader::new(body.into_reader()), &mut out)?;
             out.flush()?;
-            contents.omitted_branches
+            contents.omissions
         } else {
-            let Contents { messages, omitted_branches } = save(body.into_reader(), &self.file, terminal)
+            let Contents { messages, omissions } = save(body.into_reader(), &self.file, terminal)
                 .with_context(|| format!("cannot export to {name}"))?;
             terminal.print(
                 &json!({ "messages": messages }),
                 format!("Exported {messages} message(s) to {name}."),
             )?;
-            omitted_branches
+            omissions
         };
         ensure!(
-            omitted_branches == 0,
+            omissions.is_empty(),
             Incomplete(format!(
-                "the export omits {omitted_branches} prepared XA branch(es) and the messages that they sent; \
-                 resolve them and export again, or use `corriere backup`"
+                "the export omits {} with their messages; only `corriere backup` copies them",
+                omissions.join(" and ")
             ))
         );
         Ok(())
@@ -66,7 +65,8 @@ impl Export {
 /// A summary of an export.
 struct Contents {
     messages: u64,
-    omitted_branches: u64,
+    /// Describes each kind of state that the export lacks.
+    omissions: Vec<String>,
 }
 
 /// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
@@ -131,21 +131,28 @@ fn verify(mut file: &File) -> Result<Contents> {
 
 /// Copies an export from `reader` to `copy`, and checks that it is complete.
 fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents> {
-    let (mut count, mut omitted_branches) = (0, 0);
+    let (mut count, mut omissions) = (0, Vec::new());
     for (line, number) in reader.lines().zip(1_u64..) {
-        let line = line?;
+        let line = line.context("cannot read the export")?;
         writeln!(copy, "{line}")?;
         match serde_json::from_str(&line)
             .with_context(|| format!("line {number} is not a valid export record"))?
         {
             Record::Message(_) | Record::Transfer { .. } => count += 1,
-            Record::Omitted { prepared_branches } => omitted_branches = prepared_branches,
+            Record::Omitted { prepared_branches, mqtt_sessions } => {
+                if prepared_branches > 0 {
+                    omissions.push(format!("{prepared_branches} prepared XA branch(es)"));
+                }
+                if mqtt_sessions > 0 {
+                    omissions.push(format!("{mqtt_sessions} persistent MQTT session(s)"));
+                }
+            }
             Record::End { messages } => {
                 ensure!(
                     messages == count,
                     "the export should contain {messages} messages but contains {count}"
                 );
-                return Ok(Contents { messages, omitted_branches });
+                return Ok(Contents { messages, omissions });
             }
             _ => {}
         }

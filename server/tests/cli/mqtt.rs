@@ -153,3 +153,20 @@ fn exactly_once_delivery_survives_kill_9() {
     let addresses = restart();
     check_exactly_once(&addresses, restart);
 }
+
+#[test]
+fn export_reports_an_omitted_session_and_the_rest_is_imported_with_its_pause() {
+    let directory = tempfile::tempdir().unwrap();
+    let source = Server::start(directory.path(), "--listen mqtt://127.0.0.1:0");
+    complete(&[source.urls[1].trim_start_matches("mqtt://").to_owned()], "device", |mut connection| {
+        connection.request(SUBSCRIBE, &[&[0, 1], TOPIC, &[1]], (SUBACK, &[0, 1, 1]))
+    });
+    source.run("send topic://orders for-the-device", 0);
+    source.run("send invoices held", 0);
+    source.run("queues pause invoices", 0);
+    assert!(source.run("export all.jsonl", 1).contains("omits 1 persistent MQTT session(s)"));
+
+    let target = Server::start(directory.path(), "--in-memory");
+    assert!(target.run("import all.jsonl", 0).contains("Imported 1 message(s)"));
+    assert_eq!(target.json("queues show invoices")["paused"], true);
+}
