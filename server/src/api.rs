@@ -15,9 +15,9 @@ use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConf
 use ureq::{Agent, AsSendBody, Body};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for receiving the start of the response to a read-only request. Modifying requests have no
-/// timeout, because a large purge or import can take arbitrarily long.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the broker may be silent during a read-only request. Other requests have no limit by default, because a
+/// large purge or import can take arbitrarily long.
+const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
@@ -107,6 +107,7 @@ impl Endpoint {
             url: format!("{scheme}://{}", address.trim_end_matches('/')),
             authorization: self.login.credentials()?.map(basic).or_else(bearer),
             timeout: None,
+            limits_silence: false,
         })
     }
 }
@@ -131,12 +132,18 @@ pub(crate) struct Api {
     url: String,
     authorization: Option<String>,
     timeout: Option<Duration>,
+    limits_silence: bool,
 }
 
 impl Api {
     /// Limits the total duration of each request, including modifying ones.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Applies [`SILENCE_LIMIT`] to modifying requests too, for operations that a working broker answers promptly.
+    pub(crate) fn with_silence_limit(self) -> Self {
+        Self { limits_silence: true, ..self }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -153,7 +160,7 @@ impl Api {
 
     /// Sends a request and returns the body of a successful response. `path` is relative to `/api/v1/`.
     pub(crate) fn request(&self, method: Method, path: &str, body: impl AsSendBody) -> Result<Body> {
-        let timeout = (method == Method::GET).then_some(QUERY_TIMEOUT);
+        let silence_limit = (method == Method::GET || self.limits_silence).then_some(SILENCE_LIMIT);
         let mut request = Request::builder().method(method).uri(format!("{}/api/v1/{path}", self.url));
         if let Some(authorization) = &self.authorization {
             request = request.header("Authorization", authorization);
@@ -161,7 +168,7 @@ impl Api {
         let request =
             request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
         let request = self.agent.configure_request(request).timeout_global(self.timeout);
-        let request = request.timeout_recv_response(timeout).build();
+        let request = request.timeout_per_read(silence_limit).build();
         let response = self.agent.run(request).map_err(|error| {
             let context = format!("no response from the admin API at {} ({})", self.url, advice(&error));
             anyhow::Error::new(error).context(context)
@@ -185,7 +192,7 @@ impl Api {
 fn advice(error: &ureq::Error) -> &'static str {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData};
     match error {
-        ureq::Error::Timeout(ureq::Timeout::Global) => {
+        ureq::Error::Timeout(ureq::Timeout::Global | ureq::Timeout::PerRead) => {
             "the request has timed out; check the broker and its store"
         }
         ureq::Error::Protocol(_) => "check the port in --admin, and whether it requires `https://`",

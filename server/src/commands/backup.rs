@@ -29,7 +29,7 @@ impl Backup {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         if self.file == Path::new("-") {
             ensure!(!io::stdout().is_terminal(), "a backup is binary; redirect the output or name a file");
-            return download(&self.endpoint.client()?, io::stdout().lock());
+            return download(self.endpoint.client()?, io::stdout().lock());
         }
         let (name, path) = (self.file.display(), std::path::absolute(&self.file)?);
         if let Ok(existing) = path.symlink_metadata() {
@@ -41,7 +41,7 @@ impl Backup {
         // A failed backup must not replace an earlier one.
         let (directory, failure) = (path.parent().unwrap_or(&path), || format!("cannot write {name}"));
         let mut temporary = temporary_file(directory, terminal).with_context(failure)?;
-        download(&api, &mut temporary)?;
+        download(api, &mut temporary).with_context(|| format!("cannot back up to {name}"))?;
         temporary.as_file().sync_all().with_context(failure)?;
         let bytes = temporary.persist(&path).with_context(failure)?.metadata()?.len();
         Disk.sync_directory(directory).with_context(failure)?;
@@ -50,24 +50,33 @@ impl Backup {
 }
 
 /// Copies a backup to `output`, and checks that it is complete.
-fn download(api: &Api, mut output: impl Write) -> Result<()> {
-    let body = api.request(Method::POST, "backup", Vec::<u8>::new())?;
+fn download(api: Api, output: impl Write) -> Result<()> {
+    let body = api.with_silence_limit().request(Method::POST, "backup", Vec::<u8>::new())?;
     let input = progress("Backing up", body.content_length()).wrap_read(body.into_reader());
-    backup::check(Tee { input, output: &mut output })
-        .context("the backup is incomplete; the broker's log has the reason if it gave up")?;
-    Ok(output.flush()?)
+    let mut tee = Tee { input, output, output_error: None };
+    let checked = backup::check(&mut tee);
+    if let Some(error) = tee.output_error {
+        return Err(error.into());
+    }
+    checked.context("the backup is incomplete; the broker's log has the reason if it gave up")?;
+    Ok(tee.output.flush()?)
 }
 
 /// A reader that also writes what it reads to `output`.
 struct Tee<R, W> {
     input: R,
     output: W,
+    /// Kept apart, so that a full disk or a closed pipe is not blamed on the broker.
+    output_error: Option<io::Error>,
 }
 
 impl<R: Read, W: Write> Read for Tee<R, W> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(buffer)?;
-        self.output.write_all(&buffer[..count])?;
+        if let Err(error) = self.output.write_all(&buffer[..count]) {
+            self.output_error = Some(error);
+            return Err(io::Error::other("cannot write the backup"));
+        }
         Ok(count)
     }
 }
@@ -119,7 +128,14 @@ impl Restore {
             "`broker.store.url` is set, so the messages are in a database; restore it with the database's own tools"
         );
         let directory = broker.data_directory.context("`broker.data_directory` is not set")?;
-        Ok(std::path::absolute(directory.value)?.join(broker.name))
+        let directory = std::path::absolute(directory.value)?;
+        // `corriere store` takes the store itself, and no broker would read a store inside it.
+        ensure!(
+            !store_directories(&directory).iter().all(|it| it.is_dir()),
+            "{} is a store, not a data directory; pass its parent to --data; nothing was changed",
+            directory.display()
+        );
+        Ok(directory.join(broker.name))
     }
 }
 

@@ -62,7 +62,8 @@ impl Queues {
             Some(QueueAction::Resume(queue)) => (queue.name, false),
         };
         let (operation, verb) = if is_paused { ("pause", "Paused") } else { ("resume", "Resumed") };
-        self.endpoint.client()?.request(Method::POST, &format!("{}/{operation}", queue_path(&name)?), "")?;
+        let api = self.endpoint.client()?.with_silence_limit();
+        api.request(Method::POST, &format!("{}/{operation}", queue_path(&name)?), "")?;
         terminal.print(&json!({ "name": name, "paused": is_paused }), format!("{verb} queue {name}."))
     }
 }
@@ -73,7 +74,8 @@ fn run(kind: &str, action: Option<Action>, endpoint: Endpoint, terminal: Termina
         Some(Action::Manage(action)) => Manage { action: Some(action), endpoint }.run(kind, terminal),
         Some(Action::Show(destination)) => show(kind, &destination.name, &endpoint, terminal),
         Some(Action::Create(DestinationName { name })) => {
-            endpoint.client()?.request(Method::PUT, &format!("{kind}s/{}", encode(&name)), "")?;
+            let api = endpoint.client()?.with_silence_limit();
+            api.request(Method::PUT, &format!("{kind}s/{}", encode(&name)), "")?;
             terminal.print(&json!({ "created": name }), format!("The {kind} {name} exists."))
         }
     }

@@ -51,7 +51,7 @@ pub(crate) struct Send {
     /// Priority from 0 to 9. Default: 4.
     #[arg(long)]
     priority: Option<u8>,
-    /// Lifetime of the message, such as `90s` or `1h30m`. Default: unlimited.
+    /// Lifetime of the message, such as `90s` or `1h30m`. Default: unlimited, as with `0`.
     #[arg(long, value_name = "DURATION", value_parser = parse_milliseconds)]
     ttl: Option<u64>,
     /// Deliver the message after this time, such as `10m` or `2d`.

@@ -1,5 +1,6 @@
 //! `corriere purge`, `corriere move` and `corriere retry`.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail, ensure};
@@ -31,6 +32,16 @@ impl Filter {
             ids: self.ids.clone(),
             limit: self.limit,
             ..MessageFilter::default()
+        }
+    }
+
+    /// Returns how many messages must match, which is known only if they are selected by id alone.
+    fn expected_matches(&self) -> u64 {
+        match self {
+            Self { ids: Some(ids), selector: None, limit: None } => {
+                HashSet::<&String>::from_iter(ids).len() as u64
+            }
+            _ => 0,
         }
     }
 
@@ -68,7 +79,8 @@ impl Selection {
         terminal: Terminal,
     ) -> Result<()> {
         let api = self.endpoint.client()?;
-        execute(&api, &format!("{}/{operation}", queue_path(&self.queue)?), request, verb, terminal)
+        let path = format!("{}/{operation}", queue_path(&self.queue)?);
+        execute(&api, &path, &self.filter, request, verb, terminal)
     }
 }
 
@@ -146,6 +158,7 @@ impl Move {
 pub(super) fn execute(
     api: &Api,
     path: &str,
+    filter: &Filter,
     request: &impl Serialize,
     verb: &str,
     terminal: Terminal,
@@ -155,6 +168,7 @@ pub(super) fn execute(
     drop(spinner);
     terminal.print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
     let reasons: Vec<_> = [
+        (filter.expected_matches().saturating_sub(result.matched), "named with --id were not found"),
         (result.skipped, "were in flight or already consumed"),
         (result.without_destination, "had no original destination or no subscriber"),
         (result.rejected_full, "were rejected because the destination or the store is full"),

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::api::Login;
+use crate::signals::stop_signal;
 use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages that have been sent but not yet received.
@@ -63,9 +64,10 @@ impl Options {
         }
         let app = builder.start().await?;
         let template = app.template()?;
+        let signal = stop_signal()?;
         let measured = tokio::select! {
             measured = self.measure(&template, &queue, received) => measured,
-            Ok(()) = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
+            name = signal => Err(anyhow!("interrupted by {name}")),
         };
         app.stop().await;
         if let Err(error) = delete_queue(template.connection_factory(), &queue).await {

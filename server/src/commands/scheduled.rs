@@ -69,6 +69,7 @@ impl Options {
                 execute(
                     &api,
                     &format!("scheduled/{}/purge", encode(&destination)),
+                    &filter,
                     &filter.to_request(),
                     "Cancelled",
                     terminal,

@@ -31,6 +31,7 @@ async fn backup_keeps_the_prepared_branch_that_an_export_reports_as_omitted() {
     fs::write(directory.path().join("piped"), piped.stdout).unwrap();
     server.run("send orders too-late", 0);
     assert!(server.run("restore piped --yes", 2).contains("is in use"));
+    assert!(server.run("restore piped --yes --data data/local", 2).contains("pass its parent"));
     let log = server.terminate();
     assert!(log.contains("/backup"), "{log}");
 

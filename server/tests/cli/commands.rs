@@ -42,6 +42,7 @@ fn destructive_commands_require_confirmation() {
     for command in ["purge orders", "move orders other", "queues delete orders"] {
         assert!(server.run(command, 2).contains("pass --yes"));
     }
+    assert!(server.run("purge orders --id ID:mistyped --yes", 1).contains("1 message(s) named with --id"));
     assert_eq!(server.json("purge orders --yes")["done"], 1);
     server.run("queues delete orders --yes", 0);
     assert_eq!(server.json("queues list"), json!([]));
