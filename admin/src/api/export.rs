@@ -8,7 +8,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, QueueCursor};
 use corriere_core::Destination;
-use corriere_core::provider::MAILBOX_TOPIC_PREFIX;
+use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};
 use corriere_net::security::Permission;
 
 use crate::context::{Caller, missing};
@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Exports queues and durable subscriptions with their pending messages, as one JSON record per line.
 ///
 /// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
-/// XA branches and the persistent MQTT sessions, which only a backup contains. If a message cannot be read, the response
+/// XA branches and the MQTT subscriptions, which only a backup contains. If a message cannot be read, the response
 /// is aborted before its `end` record.
 #[utoipa::path(
     get, path = "/export", tag = "backup",
@@ -51,14 +51,13 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
             sections.push_back((record, broker.browse(&destination)));
         }
     }
-    let mut mqtt_sessions = 0;
+    let mut mqtt_subscriptions = 0;
     for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
         if let Some(topic) = &only {
             caller.require(Permission::Admin, topic)?;
         }
-        // An import could not create this subscription, and its messages are useless without the session's state.
-        if subscription.topic.name().starts_with(MAILBOX_TOPIC_PREFIX) {
-            mqtt_sessions += 1;
+        if belongs_to_mqtt(subscription) {
+            mqtt_subscriptions += 1;
             continue;
         }
         let cursor = broker.subscription(&subscription.client_id, &subscription.name)?.browse();
@@ -78,12 +77,20 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     };
     let mut preamble = VecDeque::from([header]);
     let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
-    if prepared > 0 || mqtt_sessions > 0 {
-        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_sessions });
+    if prepared > 0 || mqtt_subscriptions > 0 {
+        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_subscriptions });
     }
     let exporter = Exporter { caller, preamble, sections, cursor: None, messages: 0, is_finished: false };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+}
+
+/// Returns whether `subscription` is an MQTT session or `$share` group. An import cannot create a session, and a broker
+/// deletes a group that has no sessions when it restarts.
+fn belongs_to_mqtt(subscription: &DurableSubscription) -> bool {
+    let is_group =
+        &*subscription.client_id == SHARED_CLIENT_ID && subscription.name.contains("$corriere.group.");
+    is_group || subscription.topic.name().starts_with(MAILBOX_TOPIC_PREFIX)
 }
 
 pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefinition {

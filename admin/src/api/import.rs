@@ -120,16 +120,20 @@ impl Importer {
             Record::Header { version, .. } => {
                 return Err(ApiError::bad_request(format!("unsupported export version {version}")));
             }
-            Record::Omitted { prepared_branches, mqtt_sessions } => {
+            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
                 caller.audit.add("omitted_branches", prepared_branches);
-                caller.audit.add("omitted_mqtt_sessions", mqtt_sessions);
+                caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
             }
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;
                 if self.declared_only {
                     check_declared(caller, &queue).await?;
                 }
+                let is_new = caller.broker().counts(&queue).is_none();
                 caller.broker().create_destination(&queue).await?;
+                if is_new {
+                    caller.broker().keep_queue(&queue).await?;
+                }
                 let target = caller.broker().queue(&name)?;
                 if paused {
                     target.pause().await?;

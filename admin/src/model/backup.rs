@@ -28,9 +28,9 @@ pub enum Record {
     Omitted {
         /// The number of prepared branches in the whole broker when the export started.
         prepared_branches: u64,
-        /// The number of persistent MQTT sessions.
+        /// The number of persistent MQTT sessions and of MQTT shared subscriptions.
         #[serde(default)]
-        mqtt_sessions: u64,
+        mqtt_subscriptions: u64,
     },
     /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {

@@ -168,10 +168,13 @@ pub(super) fn execute(
     drop(spinner);
     terminal.print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
     let reasons: Vec<_> = [
-        (filter.expected_matches().saturating_sub(result.matched), "named with --id were not found"),
+        (
+            filter.expected_matches().saturating_sub(result.matched + result.unreadable),
+            "named with --id were not found",
+        ),
         (result.skipped, "were in flight or already consumed"),
         (result.without_destination, "had no original destination or no subscriber"),
-        (result.rejected_full, "were rejected because the destination or the store is full"),
+        (result.rejected_full, "were rejected because the store or the broker's memory is full"),
         (result.denied, "were rejected because you lack write permission on their destination"),
         (result.unreadable, "could not be read from the store"),
     ]

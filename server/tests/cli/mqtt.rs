@@ -155,18 +155,23 @@ fn exactly_once_delivery_survives_kill_9() {
 }
 
 #[test]
-fn export_reports_an_omitted_session_and_the_rest_is_imported_with_its_pause() {
+fn export_reports_what_it_omits_of_mqtt_and_its_queues_are_imported_durably() {
     let directory = tempfile::tempdir().unwrap();
     let source = Server::start(directory.path(), "--listen mqtt://127.0.0.1:0");
     complete(&[source.urls[1].trim_start_matches("mqtt://").to_owned()], "device", |mut connection| {
-        connection.request(SUBSCRIBE, &[&[0, 1], TOPIC, &[1]], (SUBACK, &[0, 1, 1]))
+        let filters: [&[u8]; 4] = [&[0, 1], TOPIC, &[1], b"\0\x0f$share/g/orders\x01"];
+        connection.request(SUBSCRIBE, &filters, (SUBACK, &[0, 1, 1, 1]))
     });
+    source.run("queues create empty", 0);
     source.run("send topic://orders for-the-device", 0);
     source.run("send invoices held", 0);
     source.run("queues pause invoices", 0);
-    assert!(source.run("export all.jsonl", 1).contains("omits 1 persistent MQTT session(s)"));
+    assert!(source.run("export all.jsonl", 1).contains("omits 2 MQTT session(s) or shared"));
 
-    let target = Server::start(directory.path(), "--in-memory");
+    let target = Server::start(directory.path(), "--data target");
     assert!(target.run("import all.jsonl", 0).contains("Imported 1 message(s)"));
+    drop(target);
+    let target = Server::start(directory.path(), "--data target");
+    target.run("queues show empty", 0);
     assert_eq!(target.json("queues show invoices")["paused"], true);
 }
