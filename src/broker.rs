@@ -13,8 +13,8 @@
 //! # Ok(()) }
 //! ```
 
-pub use corriere_broker::journal::OpenError;
-pub use corriere_broker::store::{DiskUsage, LifetimeStats, StoreError, StoredId, SubscriptionName};
+pub use corriere_journal::OpenError;
+pub use corriere_store::{DiskUsage, LifetimeStats, StoreError, StoredId, SubscriptionName};
 pub use corriere_broker::{
     BranchState, BranchStatus, Broker, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStats,
     DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,

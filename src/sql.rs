@@ -2,6 +2,7 @@
 //! with the [`Inbox`]. A [`saga`](macro@crate::saga) builds on both.
 
 pub use corriere_container::saga::{Saga, SagaState, SagaTimeout};
+#[cfg(feature = "embedded")]
 pub use corriere_sql::store::SqlStoreError;
 pub use corriere_sql::{
     BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,

@@ -9,6 +9,7 @@ use corriere_core::provider::{
 };
 use corriere_core::{Clock, Destination, DestinationKind, Xid};
 use tokio::runtime::Handle;
+use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 
 use crate::admin::stats::DestinationStats;
 use crate::admin::status::{
@@ -17,10 +18,8 @@ use crate::admin::status::{
 use crate::admin::subscriptions::DurableSubscription;
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
 use crate::config::BrokerConfig;
-use crate::journal::backup::{Backup, BackupError};
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
-use crate::store::{LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use crate::validation::InvalidSetting;
 use crate::vm::VmConnection;
 
@@ -120,7 +119,7 @@ impl Broker {
     /// # Errors
     /// Fails if the store has failed, or is not a journal.
     #[doc(hidden)]
-    pub fn backup(&self) -> Result<Backup, BackupError> {
+    pub fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
         self.0.backup()
     }
 

@@ -2,9 +2,10 @@
 
 use corriere_core::Destination;
 use corriere_core::provider::{Command, ProviderError};
+use corriere_store::job_id::JOB_QUEUE_PREFIX;
+pub(crate) use corriere_store::job_id::is_job_queue;
 
 const PREFIX: &str = "$corriere.";
-const JOB_QUEUE_PREFIX: &str = "$corriere.scheduled.";
 /// The internal queue that persists the ids used for duplicate detection (`_AMQ_DUPL_ID`), with one message
 /// per id.
 pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
@@ -17,10 +18,6 @@ const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("
 pub(crate) fn is_internal(destination: &Destination) -> bool {
     // The prefix can also start a member of a composite destination.
     destination.name().contains('$') && destination.name().contains(PREFIX)
-}
-
-pub(crate) fn is_job_queue(destination: &Destination) -> bool {
-    destination.name().starts_with(JOB_QUEUE_PREFIX)
 }
 
 /// Rejects a destination name that is reserved for the broker.

@@ -7,17 +7,12 @@ mod admin;
 mod broker;
 mod config;
 mod forwarding;
-#[doc(hidden)]
-pub mod fs;
 mod internal;
-pub mod journal;
 #[doc(hidden)]
 pub mod machine;
 mod policy;
-mod producers;
 mod runtime;
 mod schedule_guard;
-pub mod store;
 mod validation;
 mod vm;
 

@@ -8,8 +8,8 @@
 //! ```no_run
 //! use std::sync::Arc;
 //!
-//! use corriere_broker::fs::Disk;
-//! use corriere_broker::journal::JournalOptions;
+//! use corriere_store::fs::Disk;
+//! use corriere_journal::JournalOptions;
 //! use corriere_broker::{Broker, BrokerConfig};
 //! use corriere_core::Clock;
 //! use corriere_replication::{Node, Options};

@@ -1,19 +1,15 @@
 //! The message store of one broker, which runs for as long as this node leads.
 
-use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::{fmt, slice};
+use std::collections::{HashMap, VecDeque};
 
-use corriere_broker::journal::backup::{Backup, BackupError};
-use corriere_broker::journal::replica::encode_operations;
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{
-    Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback,
-    ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
-};
+use corriere_journal::replica::encode_operations;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
+use corriere_store::{Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch};
+use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::error::{Error, Failure};
 use crate::storage::{in_flight, registers};
@@ -334,7 +330,7 @@ impl MessageStore for ReplicatedStore {
         self.0.state.lock().reports_reserve = true;
     }
 
-    fn backup(&self) -> Result<Backup, BackupError> {
+    fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
         let (journal, end) = (&self.0.journal, self.0.state.lock().end.clone());
         if let Some(error) = end {
             return Err(error.into());

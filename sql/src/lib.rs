@@ -7,6 +7,7 @@ mod outbox;
 #[doc(hidden)]
 pub mod saga;
 mod schema;
+#[cfg(feature = "store")]
 pub mod store;
 
 pub use data_source::DataSource;

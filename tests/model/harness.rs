@@ -5,15 +5,12 @@ mod admin;
 mod commands;
 mod store;
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap};
 
-use crate::describe;
-use crate::oracle::Oracle;
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate};
-use corriere_broker::store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
@@ -24,6 +21,10 @@ use corriere_core::{
     SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
 };
 use corriere_tests::model::{CheckResult, Model, Violation};
+use corriere_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
+
+use crate::describe;
+use crate::oracle::Oracle;
 
 /// A broker-wide session identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_broker::store::MemoryStore;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::client::with_session;
 use corriere_core::{
@@ -15,6 +14,7 @@ use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, queue, run_other_tasks};
 use tokio::sync::mpsc::unbounded_channel;
+use corriere_store::{MemoryStore};
 
 use crate::peer::{Peer, first_deliveries, or_timeout};
 

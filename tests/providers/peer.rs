@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::provider::Cause;
 use corriere_core::{
@@ -12,10 +11,10 @@ use corriere_core::{
     Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::java::ActiveMq;
 use corriere_tests::rabbitmq::RabbitMq;
+use corriere_store::{MemoryStore};
 
 pub(crate) use corriere_tests::client_helpers::*;
 

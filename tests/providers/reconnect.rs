@@ -8,8 +8,7 @@ use std::time::Duration;
 use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere::prelude::*;
 use corriere::templates::JsonConverter;
-use corriere_broker::fs::SimFileSystem;
-use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, RedeliveryPolicy};
@@ -18,6 +17,7 @@ use corriere_templates::JmsTemplate;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 use tracing::Level;
+use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::peer::{eventually, or_timeout, queue};
 

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Consumer, Destination, RedeliveryPolicy, Session,
     Timestamp,
 };
+use corriere_store::{MemoryStore, MessageStore};
 
 use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
 

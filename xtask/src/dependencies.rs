@@ -12,6 +12,8 @@ use crate::workspace::{Workspace, report_violations};
 const MAX_CRATES: usize = 100;
 
 const CORE: &str = "corriere-core";
+const STORE: &str = "corriere-store";
+const JOURNAL: &str = "corriere-journal";
 const BROKER: &str = "corriere-broker";
 const TEMPLATES: &str = "corriere-templates";
 const CONFIG: &str = "corriere-config";
@@ -40,9 +42,11 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
             violations.extend(feature_violations(package));
         }
     }
-    let tree = workspace.cargo("tree -p corriere --no-default-features -e normal --prefix none").read()?;
-    if parse_tree(&tree).iter().any(|(name, _)| *name == BROKER) {
-        violations.push(format!("`{FACADE}` depends on `{BROKER}` even without default features"));
+    let tree = workspace.cargo("tree -p corriere --no-default-features --features sqlite -e normal --prefix none").read()?;
+    for (name, _) in parse_tree(&tree) {
+        if [BROKER, JOURNAL].contains(&name) {
+        violations.push(format!("`{FACADE}` depends on `{name}` even without the `embedded` feature"));
+        }
     }
     report_violations("crates may depend only on lower layers", &violations)
 }
@@ -51,25 +55,27 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
 /// Dev-dependencies are exempt.
 fn layer_violations(package: &Package) -> Vec<String> {
     let name = package.name.as_str();
-    let is_transport = package.manifest_path.iter().nth_back(2) == Some("transports");
+    let directory = package.manifest_path.iter().nth_back(2);
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" | "corriere-ui-tests" => (&[], &[]),
-        BROKER | TEMPLATES | NET => (&[CORE], &[]),
+        STORE | TEMPLATES | NET => (&[CORE], &[]),
+BROKER | JOURNAL => (&[CORE, STORE], &[]),
         CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
-        SQL => (&[CORE, BROKER, TEMPLATES], &[]),
-        ADMIN | REPLICATION => (&[CORE, BROKER, NET], &[]),
+        SQL => (&[CORE, STORE, TEMPLATES], &[JOURNAL]),
+        ADMIN => (&[CORE, STORE, BROKER, NET], &[]),
+REPLICATION => (&[CORE, STORE, JOURNAL, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
-            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
+            &[STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
         ),
-        FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
-        "corriere-server" => (&[CORE, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION]),
+        FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[STORE, JOURNAL, BROKER, NET, ADMIN, SQL]),
+        "corriere-server" => (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION]),
         "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
-        "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
+        "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {
-            (&[CORE, MACROS, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])
+            (&[CORE, MACROS, STORE, JOURNAL, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])
         }
-        _ if is_transport => (&[CORE, NET], &[]),
+        _ if matches!(directory, Some("transports" | "providers")) => (&[CORE, NET], &[]),
         _ => return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())],
     };
     package
@@ -147,7 +153,7 @@ mod tests {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);
-        assert_eq!(layer_violations(&package).len(), 13);
+        assert_eq!(layer_violations(&package).len(), 15);
     }
 
     #[test]

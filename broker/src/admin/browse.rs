@@ -1,16 +1,16 @@
 //! Browsing the pending messages of a queue.
 
-use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
 use tokio::sync::oneshot;
+use corriere_store::{Recipient, StoreError, StoredId};
 
 use crate::admin::status::MessageState;
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
 use crate::runtime::BrokerRuntime;
-use crate::store::{Recipient, StoreError, StoredId};
 
 /// Maximum number of messages fetched per acquisition of the broker lock.
 const PAGE_SIZE: usize = 256;

@@ -1,12 +1,13 @@
 //! Admin operations on a queue of the embedded broker.
 
-use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeSet, HashSet};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
+use corriere_store::{LifetimeStats, Recipient};
 
 use super::browse::{PendingMessage, QueueCursor};
 use crate::admin::operation_counts::OperationCounts;
@@ -14,7 +15,6 @@ use crate::admin::stats::DestinationStats;
 use crate::internal;
 use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
 use crate::runtime::BrokerRuntime;
-use crate::store::{LifetimeStats, Recipient};
 
 /// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in bytes, but
 /// always contains at least one message.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
+use corriere_store::{DiskUsage};
 
 use crate::admin::stats::DestinationStats;
-use crate::store::DiskUsage;
 
 /// A consistent snapshot of the broker and its destinations.
 #[derive(Clone, Debug)]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, Selector};
+use corriere_store::{LifetimeStats};
 
 use crate::admin::stats::DestinationStats;
-use crate::store::LifetimeStats;
 
 /// A snapshot of a durable subscription and its statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]

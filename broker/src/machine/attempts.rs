@@ -21,12 +21,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::TransactionId;
+use corriere_store::{Attempt, AttemptSlot};
 
 use super::clients::{Consumer, Unacked};
 use super::destinations::Destinations;
 use super::ids::{ConsumerKey, EntryKey};
 use super::io::SlotUpdate;
-use crate::store::{Attempt, AttemptSlot};
 
 #[derive(Debug, Default)]
 pub(crate) struct AttemptTracker {

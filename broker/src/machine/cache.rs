@@ -4,21 +4,21 @@
 //! once towards the limit of each destination that holds it. Each further recipient adds [`ENTRY_BYTES`] to both.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, hash_map};
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, Weak};
+use std::collections::{BTreeMap, HashMap, hash_map};
 
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
-use hashlink::DefaultHashBuilder;
+use hashlink::{DefaultHashBuilder};
+use corriere_store::{RecoveredMessage, StoredId, readdress};
 
 use super::allowances::Allowances;
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
 use super::scheduler::job;
 use super::usage::UsageToken;
-use crate::store::{RecoveredMessage, StoredId, readdress};
 
 /// Sentinel expiration time for messages that never expire.
 const NEVER: Timestamp = Timestamp(u64::MAX);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message};
+use corriere_store::{StoredId};
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
@@ -14,7 +15,6 @@ use super::scheduler::Firing;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
 use super::transfers::RemovedEntry;
-use crate::store::StoredId;
 
 #[derive(Debug)]
 pub(crate) enum OnStored {

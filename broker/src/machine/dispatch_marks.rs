@@ -12,9 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use corriere_store::{DispatchMark, StoredId};
+
 use super::clients::Clients;
 use super::ids::{BatchId, ConsumerKey};
-use crate::store::{DispatchMark, StoredId};
 
 const BLOCK_IDS: u64 = u128::BITS as u64;
 

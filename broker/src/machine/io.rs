@@ -5,14 +5,11 @@ use std::sync::Arc;
 use corriere_core::id::ConnectionId;
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
 use corriere_core::{Destination, DiscardReason, Message, Timestamp};
+use corriere_store::{Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId, SubscriptionName};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
 use crate::admin::operation_counts::OperationCounts;
-use crate::store::{
-    Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
-    StoredId, SubscriptionName,
-};
 
 /// An event for the machine to process.
 #[derive(Debug)]

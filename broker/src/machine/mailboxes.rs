@@ -5,20 +5,20 @@
 //! The topic's name is a wildcard, so the broker treats it like the topic of any wildcard subscription: messages keep
 //! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in `records`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter};
 use corriere_core::quota::Charge;
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
-use hashlink::DefaultHashBuilder;
+use hashlink::{DefaultHashBuilder};
+use corriere_store::{StoredId};
 
 use super::cache::RoutedMessage;
 use super::destinations::Replay;
 use super::footprint;
 use super::ids::{ConnectionKey, QueueKey, Target};
-use crate::store::StoredId;
 
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
 pub(crate) const GROUP_MARKER: &str = "$corriere.group.";

@@ -1,13 +1,14 @@
 //! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in progress.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use corriere_store::{StoredId};
 
 use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
 use super::queue::MAX_PAGE_SPAN;
 use super::uncommitted::CopyKey;
 use crate::config::BrokerConfig;
-use crate::store::StoredId;
 
 /// The length that a `Candidates` list must exceed before its stale elements are pruned.
 const MIN_PRUNE_LENGTH: usize = 1_024;

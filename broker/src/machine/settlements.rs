@@ -8,12 +8,13 @@
 //! committed messages together, and their queues must number them alike. The store's later results therefore wait
 //! behind a commit with stored sends, in the settlement of [`STORE`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::provider::{AccessCheck, Ack, Cause, ProviderError, RemotePeer};
 use corriere_core::{ConnectionId, Destination, SessionId, Xid};
+use corriere_store::{StoreOperation};
 
 use super::admission::DuplicateKey;
 use super::clients::Progress;
@@ -24,7 +25,6 @@ use super::io::Input;
 use super::queue::BrowseCursor;
 use super::transactions::{Decision, TransactedAck};
 use super::uncommitted::UncommittedSend;
-use crate::store::StoreOperation;
 
 /// The owner of the settlement whose inputs are the results of the store.
 pub(crate) const STORE: ConnectionKey = ConnectionKey(u64::MAX);

@@ -2,6 +2,7 @@
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
+use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
 
 use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
 use super::advisories::Advisories;
@@ -29,7 +30,6 @@ use crate::admin::stats::DestinationStats;
 use crate::admin::subscriptions::DurableSubscription;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::store::{LifetimeStats, Recipient, SubscriptionName};
 
 /// The state machine that implements a broker's delivery logic.
 ///

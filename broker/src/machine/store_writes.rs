@@ -5,15 +5,15 @@
 //! - The broker responds to a command once the command's own changes are stored. A command may also unblock
 //!   other work, such as another connection's commit, but the response does not wait for that work.
 
-use std::collections::BTreeMap;
 use std::mem::take;
+use std::collections::{BTreeMap};
 
 use corriere_core::provider::ProviderError;
+use corriere_store::{StoreOperation};
 
 use super::errors::Expected;
 use super::ids::{BatchId, RequestId};
 use super::io::Batch;
-use crate::store::StoreOperation;
 
 /// An action to run when a store batch completes.
 pub(crate) trait Continuation {

@@ -4,14 +4,15 @@
 //! ended their work. An unprepared branch is rolled back when all of its connections have closed. A prepared
 //! branch survives restarts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
+use corriere_store::{StoreOperation, StoreTransaction, StoredId};
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};
@@ -23,7 +24,6 @@ use super::ids::{
 use super::uncommitted::{CopyKey, UncommittedSends};
 use super::unsettled::UncommittedShare;
 use crate::admin::status::{BranchState, BranchStatus};
-use crate::store::{StoreOperation, StoreTransaction, StoredId};
 
 /// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
 const MAX_XID_PART_BYTES: usize = 64;

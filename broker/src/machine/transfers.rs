@@ -4,13 +4,14 @@
 //! batch is in flight, the message is in neither queue. If the store rejects the batch, the original is
 //! restored to its previous position.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap};
 
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Timestamp, Value};
+use corriere_store::{RemoveReason, StoreOperation};
 
 use super::cache::RoutedMessage;
 use super::errors::Expected;
@@ -19,7 +20,6 @@ use super::queue::Entry;
 use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
 use crate::admin::operation_counts::OperationCounts;
-use crate::store::{RemoveReason, StoreOperation};
 
 /// How long to wait before retrying dead-letter moves that the store rejected. The retry happens even if the
 /// store has not reported free space.

@@ -8,17 +8,17 @@
 //! current subscribers, each of which gets a copy. Messages are bound oldest first, so a later subscriber misses
 //! only the start of a transaction.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId};
+use corriere_store::{StoredId};
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};
 use super::errors::Expected;
 use super::ids::{ConnectionKey, Target};
-use crate::store::StoredId;
 
 /// One destination's part of a transacted send.
 #[derive(Debug)]

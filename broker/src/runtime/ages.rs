@@ -6,10 +6,10 @@ use std::sync::{Arc, Weak};
 
 use corriere_core::Timestamp;
 use tokio::sync::oneshot;
+use corriere_store::{StoredId};
 
 use super::BrokerRuntime;
 use crate::machine::AgeProbe;
-use crate::store::StoredId;
 
 impl BrokerRuntime {
     /// Runs `probes` in the background, unless earlier ones are still running.

@@ -4,12 +4,12 @@
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Event, ProviderError};
 use corriere_core::text::Escaped;
+use corriere_store::{Completion};
 
 use super::BrokerRuntime;
 use super::recorder::Records;
 use super::work::Work;
 use crate::machine::{Discard, FlowWarning, Input, QuarantinedMessage};
-use crate::store::Completion;
 
 impl BrokerRuntime {
     /// Executes an effect and catches panics. If the store panics, the broker stops. If a delivery sink

@@ -16,13 +16,14 @@ mod pending;
 mod recorder;
 mod records;
 pub(crate) mod registry;
+mod spill;
 mod state;
 mod timer;
 mod work;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
+use std::collections::{VecDeque};
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
@@ -31,18 +32,14 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::span::EnteredSpan;
+use corriere_store::{Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent, StoredId};
 
 use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
-use crate::journal::backup::{Backup, BackupError};
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
-use crate::store::spill::SpillStore;
-use crate::store::{
-    CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
-    StoreEvent, StoredId,
-};
+use self::spill::SpillStore;
 use state::{State, StoreState};
 use work::Work;
 
@@ -497,7 +494,7 @@ impl BrokerRuntime {
     }
 
     /// Begins a backup of the store. This method blocks.
-    pub(crate) fn backup(&self) -> Result<Backup, BackupError> {
+    pub(crate) fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
         self.store.backup()
     }
 

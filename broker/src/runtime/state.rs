@@ -1,19 +1,19 @@
 //! The state behind the broker lock: the machine, queued effects and waiting callers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap};
 
 use corriere_core::Timestamp;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
-use hashlink::LinkedHashMap;
+use hashlink::{LinkedHashMap};
+use corriere_store::{StoreError, WriteBatch};
 
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};
 use super::recorder::{Follows, Recorder, Records};
 use super::work::{AdminReplySender, Work};
 use crate::machine::{Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId};
-use crate::store::{StoreError, WriteBatch};
 
 #[derive(Debug)]
 pub(super) struct State {

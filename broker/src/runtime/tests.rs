@@ -11,9 +11,9 @@ use corriere_core::provider::{
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
+use corriere_store::{MemoryStore};
 
 use super::*;
-use crate::store::MemoryStore;
 
 #[derive(Debug)]
 struct NullSink;

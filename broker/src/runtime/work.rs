@@ -5,12 +5,12 @@ use std::sync::Arc;
 use corriere_core::provider::{Confirmation, Confirmer, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{Destination, Message};
 use tokio::sync::oneshot;
+use corriere_store::{ScanRange, StoreError, StoredId, WriteBatch};
 
 use crate::admin::operation_counts::OperationCounts;
 use crate::machine::{
     BatchId, ConnectionKey, Discard, FlowWarning, PageKey, QuarantinedMessage, SpillRequest,
 };
-use crate::store::{ScanRange, StoreError, StoredId, WriteBatch};
 
 type Outcome = Result<Confirmation, ProviderError>;
 type AdminResult = Result<OperationCounts, ProviderError>;

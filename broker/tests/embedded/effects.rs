@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{FakeStore, MemoryStore, MessageStore, StoreError};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{Clock, DeliveryMode};
+use corriere_store::{FakeStore, MemoryStore, MessageStore, StoreError};
 
 use crate::support::*;
 

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{FakeStore, MemoryStore, MessageStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, StartError};
 use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
 use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};
+use corriere_store::{FakeStore, MemoryStore, MessageStore};
 
 use crate::support::*;
 

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::fs::SimFileSystem;
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::FakeStore;
+use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig, all};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
@@ -13,6 +11,8 @@ use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Error, Message, Priority, Schedule,
     SendOptions, Session,
 };
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::{FakeStore};
 
 use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 

@@ -5,9 +5,6 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{
-    Attempt, AttemptSlot, Completion, FakeStore, MessageStore, StoreError, StoreEvent, StoredId,
-};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Event, Provider, ProviderError, Receipt, SendMessage, Subscribe,
@@ -16,6 +13,7 @@ use corriere_core::{
     Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
     Timestamp, TransactionId,
 };
+use corriere_store::{Attempt, AttemptSlot, Completion, FakeStore, MessageStore, StoreError, StoreEvent, StoredId};
 
 use crate::support::*;
 

@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use corriere_broker::fs::SimFileSystem;
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{FakeStore, MemoryStore};
+use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
@@ -18,6 +16,8 @@ use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
 use tokio::sync::Notify;
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::{FakeStore, MemoryStore};
 
 pub(crate) const DONE: Result<Confirmation, ProviderError> = Ok(Confirmation::Done);
 

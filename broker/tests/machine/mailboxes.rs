@@ -1,22 +1,19 @@
 //! Mailboxes, wills, and the records that persist them and retained messages.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
-use corriere_broker::store::{
-    EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
-    StoreOperation, StoredId,
-};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
     MailboxFilter, OpenMailbox, ProviderError,
 };
 use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
+use corriere_store::{EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError, StoreOperation, StoredId};
 
 use crate::harness::{Consumer, Harness, message, non_persistent, sequences, window};
 

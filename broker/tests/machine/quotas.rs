@@ -3,10 +3,6 @@
 use std::time::Duration;
 
 use corriere_broker::machine::{AdminRequest, ConnectionKey, Input, Machine, RequestId};
-use corriere_broker::store::{
-    DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
-    SubscriptionName,
-};
 use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::message::Priority;
 use corriere_core::provider::{
@@ -18,6 +14,7 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, Schedule, Selector,
     SessionId, SubscriptionId, TransactionId, Xid,
 };
+use corriere_store::{DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId, SubscriptionName};
 
 use crate::harness::*;
 

@@ -1,17 +1,14 @@
 //! Tests how the broker recovers its state from the store, records delivery attempts and detects duplicate
 //! sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{Input, Machine};
-use corriere_broker::store::{
-    Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage,
-    RecoveredQueue, StoreOperation, StoredId,
-};
 use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
 use corriere_core::{MessageId, Timestamp};
+use corriere_store::{Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreOperation, StoredId};
 
 use super::harness::*;
 
@@ -52,7 +49,7 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
         harness.operations.push(StoreOperation::Append {
             stored,
             recipients: [Addressee::queue(orders.clone())].into(),
-            reason: corriere_broker::store::EnqueueReason::Sent,
+            reason: corriere_store::EnqueueReason::Sent,
             message: std::sync::Arc::new(message(&orders, stored.0)),
             transaction: None,
             delivery_time: None,
@@ -253,7 +250,7 @@ fn duplicate_message_is_dropped_without_an_error() {
     let sent = harness.send(connection, first.clone());
     let concurrent = harness.send(connection, first.clone());
     assert_eq!(harness.pending_batches.len(), 1);
-    harness.complete_batch(Err(corriere_broker::store::StoreError::Io("no".to_owned())));
+    harness.complete_batch(Err(corriere_store::StoreError::Io("no".to_owned())));
     assert!(harness.outcome(sent).unwrap().is_err() && harness.outcome(concurrent).unwrap().is_err());
     let retry = harness.send(connection, first.clone());
     harness.complete_batch(Ok(()));
@@ -286,7 +283,7 @@ fn retry_of_a_failed_send_is_not_rejected_as_a_duplicate() {
     };
     harness.store_paused = true;
     let rejected = harness.send(connection, message_for(1));
-    harness.complete_batch(Err(corriere_broker::store::StoreError::Io("no".to_owned())));
+    harness.complete_batch(Err(corriere_store::StoreError::Io("no".to_owned())));
     assert!(harness.outcome(rejected).unwrap().is_err());
     harness.store_paused = false;
     for sequence in [2, 1, 1, 2] {

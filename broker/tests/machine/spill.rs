@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use corriere_broker::machine::{Input, RequestId};
-use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits};
 use corriere_core::Destination;
 use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
 use proptest::prelude::*;
+use corriere_store::{StoreError};
 
 use super::harness::*;
 use super::limits::{limited, with_size};

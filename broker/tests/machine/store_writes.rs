@@ -1,10 +1,10 @@
 //! Tests of what the broker writes to the store, and of which client responses wait for those writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 
-use corriere_broker::store::{RemoveReason, StoreError, StoreOperation, StoredId};
 use corriere_core::Timestamp;
 use corriere_core::provider::{AckKind, Confirmation, ProviderError};
+use corriere_store::{RemoveReason, StoreError, StoreOperation, StoredId};
 
 use super::harness::*;
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
-use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DeadLetterStrategy};
 use corriere_core::provider::{
     AckKind, AcknowledgeMode, Command, Confirmation, Event, ProviderError, Subscribe,
@@ -12,6 +11,7 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, ProducerId, SessionId, SubscriptionId, Timestamp,
     TransactionId, Xid,
 };
+use corriere_store::{StoreError};
 
 use super::harness::*;
 

@@ -55,10 +55,10 @@ pub enum Error {
         /// The location of the configuration key that sets the data directory.
         location: Location,
         /// The underlying error.
-        source: Box<corriere_broker::journal::OpenError>,
+        source: Box<corriere_journal::OpenError>,
     },
     /// The embedded broker's SQL message store could not be opened.
-    #[cfg(feature = "sql")]
+    #[cfg(all(feature = "embedded", feature = "sql"))]
     #[error("{location}: cannot open the message store: {source}")]
     SqlStore {
         /// The location of the configuration key that sets the database URL.

@@ -18,7 +18,7 @@ mod stats;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use corriere_broker::fs::SimFileSystem;
+use corriere_store::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
 use tempfile::TempDir;
 use tracing::level_filters::LevelFilter;

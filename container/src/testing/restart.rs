@@ -1,7 +1,7 @@
 //! Simulated crashes and restarts of a test application.
 
 use corriere_broker::Broker;
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
 
 use super::running_app::RunningTestApp;
 use super::setup::Instance;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
 use corriere_replication::Error;
 
 use crate::cluster::{Cluster, DIRECTORY};

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use corriere_broker::fs::Disk;
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_store::fs::Disk;
 use corriere_core::{Destination, Message};
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 
 use crate::support::{corriere, finish};
 

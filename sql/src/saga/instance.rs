@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use corriere_broker::journal::decode_message;
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
 use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID};
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, PERIOD, REPEAT};
 use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, Value};
 use sqlx::{Any, AnyConnection, Row};
+use corriere_store::{decode_message};
 
 use super::record::{Event, EventKind, Record, Status};
 use super::tables::{

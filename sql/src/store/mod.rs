@@ -24,14 +24,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use corriere_broker::journal::backup::{Backup, BackupError};
-use corriere_broker::store::{
-    AttemptLog, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback,
-    ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
-};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
+use corriere_store::{AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch};
 
 pub use self::error::SqlStoreError;
 pub use self::options::SqlStoreOptions;
@@ -160,7 +156,7 @@ impl MessageStore for SqlStore {
         self.pipeline.wake_reader.notify_one();
     }
 
-    fn backup(&self) -> Result<Backup, BackupError> {
+    fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
         Err(BackupError::Unsupported(
             "the broker keeps its messages in a database; take a consistent backup with the database's own tools, \
              such as `pg_dump`, `mysqldump --single-transaction` or SQLite's `.backup`",

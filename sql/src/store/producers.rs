@@ -1,9 +1,9 @@
 //! Tracks the stored sequence numbers of each recently active producer, so that the broker can detect resends.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
-use corriere_broker::store::{RecentProducers, Sequences};
+use corriere_store::{RecentProducers, Sequences};
 
 use super::changes::{Change, ChangeBuffer};
 use super::tables::{Row, Table};

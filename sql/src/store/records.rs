@@ -3,14 +3,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, RecoveredMessage,
-    RemoveReason, StoredId, SubscriptionName,
-};
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
 use serde::{Deserialize, Serialize};
+use corriere_store::{Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, RecoveredMessage, RemoveReason, StoredId, SubscriptionName};
 
 use super::tables::Row;
 

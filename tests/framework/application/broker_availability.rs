@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
 use tokio::time::timeout;
+use corriere_store::{MemoryStore};
 
 use crate::{application, startup_errors};
 

@@ -1,13 +1,11 @@
 //! Checks that, after each input, the broker's state machine emits the effects that the reference model
 //! expects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
-use corriere_broker::store::{
-    EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId,
-};
 use corriere_core::{Destination, Message, Timestamp};
+use corriere_store::{EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::entry::{DeadLetter, DeadLetterCause, QueueKey, id_of};
 use super::session::{CommitPhase, Origin};

@@ -6,9 +6,9 @@ use corriere_broker::OperationCounts;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Effects, Location, MessageOperation, RequestId,
 };
-use corriere_broker::store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, DestinationKind, Message, Value};
+use corriere_store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 
 use super::dedup::is_stored;
 use super::entry::{Entry, QueueKey, id_of};

@@ -31,14 +31,14 @@ mod store_completions;
 mod temporaries;
 mod transactions;
 
-use std::collections::BTreeSet;
 use std::ops::Range;
+use std::collections::{BTreeSet};
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
-use corriere_broker::store::{StoreOperation, StoredId};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
 use corriere_core::provider::Event;
 use corriere_core::{Destination, MessageId, Timestamp};
+use corriere_store::{StoreOperation, StoredId};
 
 pub use browsers::Browser;
 pub use durable_subscriptions::DurableSub;

@@ -1,14 +1,14 @@
 //! The model's representation of connections and their resources.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
-use corriere_broker::store::{EnqueueReason, StoredId};
 use corriere_core::provider::Credit;
 use corriere_core::{
     ConnectionId, Destination, Message, ProducerId, RedeliveryPolicy, SessionId, Timestamp, TransactionId,
 };
+use corriere_store::{EnqueueReason, StoredId};
 
 use super::entry::{QueueKey, SubscriptionKey, TransactionKey};
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_broker::store::SubscriptionName;
 use corriere_broker::{WaitReason, all};
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
@@ -21,6 +20,7 @@ use corriere_core::virtual_topics::VirtualTopics;
 use corriere_core::{
     Clock, Destination, DestinationPattern, Message, Schedule, SessionId, SubscriptionId, Timestamp, Value,
 };
+use corriere_store::{SubscriptionName};
 
 use crate::durability::subscriber::{Client, PRODUCER, create_subscriptions};
 use crate::durability::support::{

@@ -2,12 +2,9 @@
 
 use std::sync::Arc;
 
-use corriere_broker::store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
-use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation,
-    StoredId, readdress, send_id,
-};
+use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_core::{Message, MessageId, Timestamp};
+use corriere_store::{Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation, StoredId, readdress, send_id};
 
 use crate::conformance::harness::{Backend, wait_until};
 use crate::conformance::operations::*;

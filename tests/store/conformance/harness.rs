@@ -3,19 +3,15 @@
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_broker::fs::Disk;
-use corriere_broker::journal::backup::{Backup, BackupError};
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{
-    Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient, Recovered,
-    RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
-};
+use corriere_store::fs::Disk;
 use corriere_core::Message;
 use corriere_sql::DataSource;
 use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
 use sqlx::{AnyConnection, Connection, Executor, Row};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use corriere_store::{Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId};
+use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::conformance::cluster::Cluster;
 
@@ -159,7 +155,7 @@ impl Store {
         self.list(recipient).iter().map(|message| message.stored.0).collect()
     }
 
-    pub(crate) fn backup(&self) -> Result<Backup, BackupError> {
+    pub(crate) fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
         self.inner.backup()
     }
 

@@ -1,11 +1,9 @@
 //! Applies the same random operations and crashes to the store under test and to a reference journal store,
 //! and compares the results.
 
-use corriere_broker::store::{
-    Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
-};
 use corriere_core::{Destination, Timestamp};
 use corriere_tests::random::{Random, env_u64};
+use corriere_store::{Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId};
 
 use crate::conformance::harness::{Backend, wait_until};
 use crate::conformance::operations::*;

@@ -3,13 +3,11 @@
 mod completion;
 mod durable;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{VecDeque};
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
-use corriere_broker::store::Recovered;
-use corriere_broker::store::readdress;
 use corriere_core::id::Xid;
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{
@@ -20,13 +18,14 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
     Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
+use corriere_tests::random::Random;
+use corriere_store::{Recovered, readdress};
 
 use crate::crash::harness::Harness;
 use crate::crash::history::{FailureKind, TransactionMode};
 use crate::crash::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
 use crate::crash::runner::FORWARDING_QUEUE;
 use crate::crash::selection;
-use corriere_tests::random::Random;
 
 /// The memory that the broker charges for each further destination of a message.
 const HEADER_BYTES: u64 = 256;

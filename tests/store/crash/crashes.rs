@@ -1,13 +1,13 @@
 //! Crash recovery tests. A workload is replayed many times, crashing the broker at a different disk operation
 //! each time.
 
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
+use corriere_tests::random::{Random, env_u64};
 
 use crate::crash::coverage::Coverage;
 use crate::crash::disk::{Disk, JournalDisk};
 use crate::crash::history::{Action, Pick, Target, TransactionMode, history};
 use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, run};
-use corriere_tests::random::{Random, env_u64};
 
 const DEFAULT_SEED: u64 = 1;
 /// The number of long histories when `CORRIERE_CASES` is not set.

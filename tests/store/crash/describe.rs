@@ -1,9 +1,8 @@
 //! Formats store batches and deliveries for the trace that is printed when a test fails.
 
 use corriere_broker::machine::ConnectionKey;
-use corriere_broker::store::Addressee;
-use corriere_broker::store::StoreOperation;
 use corriere_core::provider::Dispatch;
+use corriere_store::{Addressee, StoreOperation};
 
 pub(crate) fn batch(number: u64, operations: &[StoreOperation]) -> String {
     let operations: Vec<_> = operations.iter().map(operation).collect();

@@ -4,13 +4,13 @@
 
 use std::io::ErrorKind;
 
-use corriere_broker::fs::{CrashMode, Fault, Operation};
+use corriere_store::fs::{CrashMode, Fault, Operation};
+use corriere_tests::random::{Random, env_u64};
 
 use crate::crash::coverage::Coverage;
 use crate::crash::disk::{DiskFault, JournalDisk};
 use crate::crash::history::history;
 use crate::crash::runner::{FaultReport, crashes, run_with_fault};
-use corriere_tests::random::{Random, env_u64};
 
 const HISTORY_LEN: usize = 90;
 

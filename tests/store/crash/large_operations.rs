@@ -10,11 +10,11 @@
 mod broker;
 mod ledger;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, SendMessage, Subscribe, SubscriptionKind,

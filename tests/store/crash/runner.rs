@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
 use corriere_broker::{BrokerConfig, ForwardRule};
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
+use corriere_tests::random::Random;
 
 use crate::crash::clients::MessageSpec;
 use crate::crash::coverage::Coverage;
@@ -13,7 +14,6 @@ use crate::crash::drain;
 use crate::crash::harness::Harness;
 use crate::crash::history::{Action, Pick, Target};
 use crate::crash::oracle::{CheckResult, Definition, Violation};
-use corriere_tests::random::Random;
 
 /// Specifies when a crash occurs and which data survives.
 #[derive(Clone, Copy, Debug)]

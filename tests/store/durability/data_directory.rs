@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use corriere_broker::journal::OpenError;
 use corriere_core::AcknowledgeMode::Auto;
+use corriere_journal::{OpenError};
 
 use crate::durability::support::{Shutdown, TestEnv, first_deliveries, queue, send_text};
 

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 
-use corriere_broker::fs::{Fault, Operation};
+use corriere_store::fs::{Fault, Operation};
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Error, Message, SendOptions};
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
+use corriere_store::{MemoryStore};
 
 use crate::durability::support::*;
 

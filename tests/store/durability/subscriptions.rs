@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::DurableSubscription;
-use corriere_broker::journal::inspect::{dump, repair, verify};
+use corriere_journal::inspect::{dump, repair, verify};
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::Message;
 use corriere_core::id::{ConnectionId, TransactionId, Xid};

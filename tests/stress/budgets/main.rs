@@ -18,7 +18,6 @@ use std::sync::atomic::Ordering;
 use corriere::jms_listener;
 use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_broker::BrokerConfig;
-use corriere_broker::store::MemoryStore;
 use corriere_core::DeliveryMode::{self, NonPersistent, Persistent};
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
@@ -27,6 +26,7 @@ use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tokio::sync::{Mutex, Semaphore};
+use corriere_store::{MemoryStore};
 
 use self::frame_counter::FrameCounter;
 

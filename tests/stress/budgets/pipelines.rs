@@ -7,12 +7,12 @@ use corriere::listener::{AckMode, ListenerDef};
 use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere::prelude::*;
 use corriere_broker::BrokerConfig;
-use corriere_broker::store::MemoryStore;
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_templates::JsonConverter;
 use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_store::{MemoryStore};
 
 use crate::frame_counter::FrameCounter;
 use crate::{MEASURING, MESSAGES, PAYLOAD_BYTES};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, Connection};
+use corriere_store::{MemoryStore};
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::or_timeout;

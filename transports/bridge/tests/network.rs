@@ -2,14 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
-use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::collections::{HashSet};
 
 use corriere_bridge::{Bridge, BridgeOptions, Peer};
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
@@ -21,6 +20,7 @@ use corriere_core::{
     DestinationPattern, Message, SendOptions, Session,
 };
 use futures_util::future::join_all;
+use corriere_store::{MemoryStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

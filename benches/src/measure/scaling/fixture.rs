@@ -9,9 +9,7 @@ use corriere::core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId, SendOptions,
     Session,
 };
-use corriere_broker::fs::Disk;
-use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::MessageStore;
+use corriere_store::fs::Disk;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::DestinationPattern;
 use corriere_sql::DataSource;
@@ -19,6 +17,8 @@ use corriere_sql::store::{SqlStore, SqlStoreOptions};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::{MessageStore};
 
 use super::Size;
 

@@ -5,18 +5,18 @@
 //! internal queue. The record is written in the same batch and transaction as the original message. The
 //! internal queue exists only in the store, not in the state machine.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
-use hashlink::LinkedHashMap;
+use corriere_store::producers::{USER_ID, sender, split_user};
+use hashlink::{LinkedHashMap};
+use corriere_store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
 
 use crate::config::BrokerConfig;
 use crate::internal::{self, DUPLICATE_ID_QUEUE};
 use crate::machine::ids::TransactionKey;
-use crate::producers::{USER_ID, sender, split_user};
-use crate::store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
 
 const MAX_ID_BYTES: usize = 512;
 const IMPORT_USER: &str = "$corriere.import";

@@ -4,18 +4,18 @@
 //! delayed messages. It skips messages that have since been removed or quarantined. Browsing does not page
 //! messages back into the queue: the browser reads paged-out messages into its own bounded buffer.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
+use std::collections::{VecDeque};
 
 use corriere_core::provider::Dispatch;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId, Timestamp};
+use corriere_store::{StoredId};
 
 use super::credit::ExplicitCredit;
 use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::ids::{EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, BrowseCursor, Entry, EntryState, Queue};
-use crate::store::StoredId;
 
 const MAX_READ_AHEAD_MESSAGES: u64 = 16;
 /// The maximum number of bytes that a browser reads ahead from the store. A message larger than this limit is

@@ -9,12 +9,13 @@
 //!   subscriber's own connection.
 //! - Names are stored names, unless they are called public. See `renames`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::nearest::nearest;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, Timestamp};
+use corriere_store::{RecoveredSubscription, SubscriptionName};
 
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
@@ -23,7 +24,6 @@ use crate::admin::subscriptions::DurableSubscription;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
-use crate::store::{RecoveredSubscription, SubscriptionName};
 
 #[derive(Debug)]
 pub(crate) struct Durable {

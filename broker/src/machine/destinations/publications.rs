@@ -1,12 +1,13 @@
 //! The topic messages that have not been offered to all non-durable subscriptions yet, because a step ran out of
 //! its work budget.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, VecDeque};
+
+use corriere_store::{EnqueueReason};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};
-use crate::store::EnqueueReason;
 
 /// A message on its way to the non-durable subscriptions of one topic. It counts towards the memory limit, so flow
 /// control slows a publisher that is faster than the topic's selectors.

@@ -1,13 +1,14 @@
 //! The registry that owns all queues and topics and resolves their names.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
+use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 
 use super::bindings::{Binding, Bindings};
 use super::selection::Selection;
@@ -23,7 +24,6 @@ use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
-use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 
 /// Where the search for the queues of a wildcard consumer continues. The default is the beginning.
 #[derive(Debug, Default)]

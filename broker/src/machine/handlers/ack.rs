@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use corriere_core::TransactionId;
 use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Cause, Command, ProviderError};
+use corriere_store::{RemoveReason, StoreOperation};
 
 use crate::machine::budget::{MARK_COST, SETTLE_COST};
 use crate::machine::clients::{Consumer, Progress};
@@ -18,7 +19,6 @@ use crate::machine::queue::{Entry, Failure};
 use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::transactions::TransactedAck;
-use crate::store::{RemoveReason, StoreOperation};
 
 /// The number of deliveries that a command can always mark in its own step.
 const FEW_DELIVERIES: u64 = 256;

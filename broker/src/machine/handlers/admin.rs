@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Destination, DiscardReason, Message};
+use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
@@ -26,7 +27,6 @@ use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::{RemovedEntry, remove_dead_letter_properties};
-use crate::store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
 
 impl Machine {
     /// Applies an admin request. The response is sent once all of its changes are stored.

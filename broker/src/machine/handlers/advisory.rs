@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
+use corriere_store::{EnqueueReason};
 
 use crate::admin::status::ConnectionStatus;
 use crate::internal::{is_internal, public_name};
@@ -15,7 +16,6 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, Que
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
-use crate::store::EnqueueReason;
 
 /// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow
 /// control, so only this limit bounds their memory.

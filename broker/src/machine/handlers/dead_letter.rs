@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_store::{EnqueueReason, RemoveReason};
 
 use crate::machine::budget::{COPY_COST, MESSAGE_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;
@@ -17,7 +18,6 @@ use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
-use crate::store::{EnqueueReason, RemoveReason};
 
 impl Machine {
     /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter

@@ -3,11 +3,12 @@
 //! A destination is never deleted while a pending operation could still enqueue or requeue a message there.
 //! If a send races with a deletion, either the deletion is refused or the send recreates the destination.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
+use std::collections::{BTreeSet};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Timestamp};
+use corriere_store::{StoreOperation, SubscriptionName};
 
 use super::routing::check_physical;
 use crate::internal;
@@ -16,7 +17,6 @@ use crate::machine::ids::{RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::{StoreOperation, SubscriptionName};
 
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(1);

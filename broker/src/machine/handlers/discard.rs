@@ -1,13 +1,13 @@
 //! Reports the messages that the broker drops without their being consumed or dead-lettered.
 
 use corriere_core::{Destination, DiscardReason};
+use corriere_store::{RemoveReason, SubscriptionName};
 
 use crate::internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{EntryKey, QueueKey, Target};
 use crate::machine::io::Discard;
 use crate::machine::state::Machine;
-use crate::store::{RemoveReason, SubscriptionName};
 
 impl Machine {
     /// Deletes a message and reports it.

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Message, Timestamp};
+use corriere_store::producers::send_id;
+use corriere_store::{StoredId};
 
 use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;
@@ -16,8 +18,6 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::transaction_key;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::producers::send_id;
-use crate::store::StoredId;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of expired duplicate ids that are removed in one state machine step.

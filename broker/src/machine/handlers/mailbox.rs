@@ -13,6 +13,7 @@ use corriere_core::quota::Resource;
 use corriere_core::{
     Body, Destination, DestinationKind, Message, SessionId, SubscriptionId, Timestamp, Value,
 };
+use corriere_store::{SubscriptionName};
 
 use super::step::Reply;
 use crate::internal;
@@ -28,7 +29,6 @@ use crate::machine::queue::Queue;
 use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::SubscriptionName;
 
 /// The number of transient topics beyond which the broker removes those that are not in use.
 const MAX_TRANSIENT_TOPICS: usize = 16_384;

@@ -9,6 +9,7 @@
 //! it, or when one of its messages may have expired. Unloading and scanning never write to the store.
 
 use corriere_core::provider::Confirmation;
+use corriere_store::{RecoveredMessage, StoreError};
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, PageKey, Position, QueueKey};
@@ -16,7 +17,6 @@ use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::MAX_PAGE_SPAN;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::{RecoveredMessage, StoreError};
 
 /// The maximum number of index pages that one queue reads ahead from the store concurrently.
 const MAX_SCANS: usize = 4;

@@ -8,10 +8,11 @@
 //!   paged in, only higher-priority messages can be dispatched.
 //! - A message that cannot be read from the store is quarantined and skipped.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
 use corriere_core::Message;
+use corriere_store::{StoreError, StoredId};
 
 use crate::machine::admission::Limit;
 use crate::machine::budget::MAX_ATOMIC_COST;
@@ -24,7 +25,6 @@ use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::policy::FullPolicy;
-use crate::store::{StoreError, StoredId};
 
 /// Each queue's read-ahead is limited to `memory_limit / READ_AHEAD_DIVISOR` bytes.
 const READ_AHEAD_DIVISOR: u64 = 8;

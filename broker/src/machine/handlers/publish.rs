@@ -2,6 +2,8 @@
 //!
 //! Each subscription receives a topic's messages in order, and only those published after its creation.
 
+use corriere_store::{EnqueueReason};
+
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::destinations::Publication;
@@ -9,7 +11,6 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::EnqueueReason;
 
 impl Machine {
     /// Enqueues `routed`, which has no copies or forwards, on the matching non-durable subscriptions of `topic`.

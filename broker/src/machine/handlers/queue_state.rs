@@ -5,12 +5,12 @@
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
+use corriere_store::{StoreOperation, SubscriptionName};
 
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::state::Machine;
-use crate::store::{StoreOperation, SubscriptionName};
 
 /// The topic of the placeholder subscriptions, which receive no messages.
 const TOPIC: &str = "$corriere.queues";

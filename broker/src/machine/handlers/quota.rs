@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
+use corriere_store::{SubscriptionName};
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;
@@ -18,7 +19,6 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target
 use crate::machine::queue::Queue;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
-use crate::store::SubscriptionName;
 
 /// The number of each other user's wildcard consumers for which the creator of a destination pays. Their owner pays
 /// for the rest, because a user could otherwise drain the creator's quota by opening consumers.

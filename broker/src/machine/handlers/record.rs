@@ -1,10 +1,11 @@
 //! Writes and recovers the records in `machine/records.rs`, and persists retained messages with them.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, Message};
+use corriere_store::{RemoveReason, StoreError, StoreOperation, StoredId};
 
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::RetainedMessages;
@@ -14,7 +15,6 @@ use crate::machine::queue::Queue;
 use crate::machine::records::{MailboxPart, Record, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
-use crate::store::{RemoveReason, StoreError, StoreOperation, StoredId};
 
 impl Machine {
     /// Returns the operation that sets or deletes the record of `key`, and the continuation that its batch needs.

@@ -4,10 +4,12 @@
 //! transactions and producer sequence numbers. Unprepared transactions are rolled back. Messages that were
 //! awaiting redelivery to a specific consumer become available to any consumer.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
 use corriere_core::{Destination, Selector, Timestamp, TransactionId};
+use corriere_store::producers::split_user;
+use corriere_store::{DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId};
 
 use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;
@@ -20,11 +22,6 @@ use crate::machine::queue::EntryState;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
-use crate::producers::split_user;
-use crate::store::{
-    DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
-    StoredId,
-};
 
 /// The queue entries of messages acknowledged in prepared XA transactions, keyed by stored id. A value is
 /// `None` until recovery has rebuilt the message's queue.

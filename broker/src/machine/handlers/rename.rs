@@ -1,12 +1,12 @@
 //! Renames durable subscriptions. See `destinations/renames.rs` for how a new name is stored.
 
 use corriere_core::provider::ProviderError;
+use corriere_store::{SubscriptionName};
 
 use super::subscribe::in_use;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::state::Machine;
-use crate::store::SubscriptionName;
 
 impl Machine {
     /// Starts renaming a subscription. The new name takes effect when it is stored.

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use corriere_core::{DiscardReason, Message};
+use corriere_store::{EnqueueReason};
 
 use super::access::STEP_INTERVAL;
 use crate::machine::cache::RoutedMessage;
@@ -19,7 +20,6 @@ use crate::machine::queue::Queue;
 use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::EnqueueReason;
 
 /// The time after which a replay that is waiting for memory or for the store tries again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_store::{DeliveryState, RemoveReason, StoreOperation};
 
 use crate::machine::budget::{SETTLE_COST, TIMER_COST};
 use crate::machine::errors::Expected;
@@ -11,7 +12,6 @@ use crate::machine::queue::{Backlog, EntryState, Failure};
 use crate::machine::state::Machine;
 use crate::machine::transfers::RemovedEntry;
 use crate::machine::usage::UsageToken;
-use crate::store::{DeliveryState, RemoveReason, StoreOperation};
 
 impl Machine {
     /// Returns the redelivery policy for a message that was dispatched to the consumer `key`.

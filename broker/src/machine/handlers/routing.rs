@@ -7,6 +7,7 @@ use std::sync::Arc;
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::{ProviderError, SendMessage, Subscribe};
 use corriere_core::{DeliveryMode, Destination, DiscardReason, Message, Value};
+use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId, SubscriptionName};
 
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
@@ -16,7 +17,6 @@ use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
-use crate::store::{EnqueueReason, StoreError, StoreOperation, StoredId, SubscriptionName};
 
 impl Machine {
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that

@@ -14,6 +14,7 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
+use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation, StoredId};
 
 use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
@@ -28,10 +29,6 @@ use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
-use crate::store::{
-    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
-    StoredId,
-};
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;

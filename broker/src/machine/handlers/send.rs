@@ -14,6 +14,8 @@ use std::sync::Arc;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::quota::Charge;
 use corriere_core::{DiscardReason, Message, MessageId};
+use corriere_store::producers::{qualify, send_id, sender};
+use corriere_store::{EnqueueReason, RemoveReason, StoreError};
 
 use super::routing::check_sendable;
 use super::transaction::rolled_back;
@@ -28,8 +30,6 @@ use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, Transactio
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::producers::{qualify, send_id, sender};
-use crate::store::{EnqueueReason, RemoveReason, StoreError};
 
 impl Machine {
     pub(super) fn send(

@@ -3,6 +3,7 @@
 use corriere_core::Timestamp;
 use corriere_core::provider::{AcceptorCommand, Cause, Command, Confirmation, ProviderError};
 use corriere_core::quota::Resource;
+use corriere_store::{StoreError, SubscriptionName};
 
 use crate::internal;
 use crate::machine::advisories::{self, EndpointKey};
@@ -15,7 +16,6 @@ use crate::machine::settlements::Scope;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
 use crate::machine::timers::Timer;
-use crate::store::{StoreError, SubscriptionName};
 
 /// When to send the reply to a successful command.
 pub(super) enum Reply {

@@ -4,13 +4,14 @@
 //! replaced while it has a consumer or in-flight messages. The broker persists each creation or deletion
 //! before replying to the client.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
 use corriere_core::provider::{
     Cause, Confirmation, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, DiscardReason};
+use corriere_store::{StoreOperation, SubscriptionName};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
@@ -20,7 +21,6 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Targe
 use crate::machine::queue::{Policy, Queue};
 use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
-use crate::store::{StoreOperation, SubscriptionName};
 
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
 

@@ -10,6 +10,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
+use corriere_store::{StoreOperation};
 
 use crate::internal;
 use crate::machine::budget::{ADMISSION_COST, ATTACH_COST};
@@ -18,7 +19,6 @@ use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::StoreOperation;
 
 /// How often the broker tries to delete scheduled messages that a transaction or a store write refers to.
 const DELETION_RETRY_MILLIS: u64 = 1_000;

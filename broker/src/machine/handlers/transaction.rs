@@ -3,11 +3,12 @@
 //! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
 //! only one small record.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};
+use corriere_store::{EnqueueReason, RemoveReason};
 
 use crate::admin::status::{BranchState, Resolution};
 use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
@@ -20,7 +21,6 @@ use crate::machine::settlements::{BranchListing, Commit, Rollback, STORE, Task, 
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
-use crate::store::{EnqueueReason, RemoveReason};
 
 /// The most acknowledgements that a rollback sorts. More are undone in the order in which they were made.
 const MAX_SORTED_ACKS: usize = 16_384;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{DiscardReason, Message, Timestamp};
+use corriere_store::{EnqueueReason};
 
 use super::mailbox::milliseconds;
 use super::routing::check_sendable;
@@ -25,7 +26,6 @@ use crate::machine::records::RecordKey;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::EnqueueReason;
 
 /// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);

@@ -10,9 +10,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
+use corriere_store::{ScanRange, StoredId};
 
 use crate::machine::ids::{Position, QueueKey};
-use crate::store::{ScanRange, StoredId};
 
 /// The length of a new span.
 const RESOLUTION: Duration = Duration::from_secs(1);

@@ -4,14 +4,15 @@
 //! memory, the entry of a ready message can be evicted (*unloaded*). [`Pages`] then tracks the message's
 //! position until the entry is read back from the store.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::message::Priority;
 use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
+use corriere_store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 use super::entry::{Entry, EntryState};
 use super::groups::{Access, Groups, Skipped};
@@ -21,7 +22,6 @@ use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::machine::sequence_map::SequenceMap;
-use crate::store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 /// The maximum number of messages that a queue reads ahead at a time.
 pub(crate) const MAX_LOADS: usize = 256;

@@ -16,8 +16,8 @@ mod last_values;
 mod pages;
 mod policy;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
@@ -34,6 +34,8 @@ pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
+use corriere_store::{Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason, ScanRange, SubscriptionName};
+
 use super::budget::WorkBudget;
 use super::cache::MessageRef;
 use super::errors::Expected;
@@ -42,10 +44,6 @@ use super::usage::Usage;
 use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::policy::FullPolicy;
-use crate::store::{
-    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
-    ScanRange, SubscriptionName,
-};
 
 #[derive(Debug)]
 pub(crate) enum QueueKind {

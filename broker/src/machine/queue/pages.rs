@@ -7,14 +7,14 @@
 //! Every message has a queue position, but only stored messages have a store sequence number. Both increase
 //! in arrival order, so a page's n-th position corresponds to its n-th store sequence number.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::Timestamp;
+use corriere_store::{PageSummary, RecoveredMessage, StoreError, StoredId};
 
 use crate::machine::ids::{Position, QueueKey};
 use crate::machine::timers::{Timer, Timers};
-use crate::store::{PageSummary, RecoveredMessage, StoreError, StoredId};
 
 /// The maximum number of consecutive sequence numbers that a page covers.
 pub(crate) const MAX_PAGE_SPAN: u64 = 1_024;

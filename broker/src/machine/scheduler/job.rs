@@ -8,24 +8,13 @@ use corriere_core::schedule::{
     CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,
 };
 use corriere_core::{DeliveryMode, Destination, Message, MessageId, Schedule, Timestamp, Value};
+pub(crate) use corriere_store::job_id::{id, key, key_of, original_id};
 
-use crate::internal::is_job_queue;
 use crate::machine::ids::QueueKey;
 
 const EXPIRATION: &str = "$corriere.expiration";
 const NON_PERSISTENT: &str = "$corriere.nonPersistent";
 const NEWEST_SUBSCRIPTION: &str = "$corriere.newestSubscription";
-
-/// Returns the id by which clients list and cancel a scheduled message: its `JMSMessageID` when the application
-/// sent it.
-pub(crate) fn id(message: &Message) -> Option<String> {
-    original_id(message).map(str::to_owned).or_else(|| message.headers().jms_message_id())
-}
-
-/// Returns the id that a relayed message had when the application sent it.
-pub(crate) fn original_id(message: &Message) -> Option<&str> {
-    message.properties().get(ORIGINAL_JOB_ID)?.as_str()
-}
 
 /// Returns the remote user who scheduled `job`.
 pub(crate) fn owner(job: &Message) -> Option<&str> {
@@ -38,19 +27,6 @@ pub(crate) fn set_owner(job: &mut Message, owner: Option<&str>) {
         Some(owner) => job.properties_mut_unchecked().set_unchecked(OWNER, Value::String(owner.into())),
         None => set(job, OWNER, None),
     }
-}
-
-/// Returns the hash under which a job id is indexed. Stores persist it, so it must not change.
-pub(crate) fn key(id: &str) -> u32 {
-    crc32c::crc32c(id.as_bytes())
-}
-
-/// Returns the [`key`] of a job, or `None` if `message` is not a job.
-pub(crate) fn key_of(message: &Message) -> Option<u32> {
-    if !is_job_queue(message.headers().destination.as_ref()?) {
-        return None;
-    }
-    id(message).map(|id| key(&id))
 }
 
 /// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the time of the

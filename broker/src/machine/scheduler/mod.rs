@@ -7,6 +7,8 @@ mod suspended;
 use corriere_core::{Destination, Message, Timestamp};
 
 pub(crate) use self::calendar::{Calendar, time_zone};
+use corriere_store::{RecoveredMessage, ScanRange, StoredId};
+
 use self::suspended::SuspendedJobs;
 use super::cache::RoutedMessage;
 use super::ids::{EntryKey, Location, QueueKey};
@@ -14,7 +16,6 @@ use super::queue::BrowsedMessage;
 use super::usage::UsageToken;
 use crate::admin::status::MessageState;
 use crate::config::BrokerConfig;
-use crate::store::{RecoveredMessage, ScanRange, StoredId};
 
 /// A job whose id has the hash that a search asked for. The caller must compare the id itself.
 #[derive(Debug)]

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_broker::journal::JournalOptions;
-use corriere_broker::journal::replica::REPLICATION_DIRECTORY;
-use corriere_broker::store::MessageStore;
+use corriere_journal::replica::REPLICATION_DIRECTORY;
+use corriere_journal::{JournalOptions};
+use corriere_store::{MessageStore};
 
 use super::local_journal;
 use crate::application::Error;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 pub use builder::ApplicationBuilder;
 use corriere_templates::JmsTemplate;
+
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
 pub use run::ShutdownSignal;
@@ -342,10 +343,10 @@ fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
 mod tests {
     use std::io;
 
-    use corriere_broker::fs::{Fault, Operation, SimFileSystem};
-    use corriere_broker::journal::{JournalOptions, JournalStore};
+    use corriere_store::fs::{Fault, Operation, SimFileSystem};
     use corriere_broker::{Broker, BrokerConfig};
     use corriere_core::{Clock, ConnectionFactory};
+    use corriere_journal::{JournalOptions, JournalStore};
 
     use super::*;
     use crate::application::embedded::FailureWatch;

@@ -1,9 +1,9 @@
 //! Follows the guide's procedure for restoring a cluster.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
-use corriere_broker::fs::Disk;
+use corriere_store::fs::Disk;
 
 use super::history::Outcome;
 use super::members::Members;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use corriere_broker::fs::Disk;
+use corriere_store::fs::Disk;
 use corriere_replication::{ClusterClient, ClusterStatus, Tls};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

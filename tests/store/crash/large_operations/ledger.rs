@@ -1,8 +1,8 @@
 //! What the clients may expect of each message, given the responses and deliveries that they have seen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap};
 
-use corriere_broker::fs::CrashMode;
+use corriere_store::fs::CrashMode;
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

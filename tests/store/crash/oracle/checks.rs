@@ -1,11 +1,11 @@
 //! Checks the recovered state against the responses that clients received.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::collections::{BTreeMap};
 
-use corriere_broker::store::{LifetimeStats, SubscriptionName};
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
+use corriere_store::{LifetimeStats, SubscriptionName};
 
 use super::durable::{CopyKey, Definition};
 use super::message::Event;
@@ -45,7 +45,7 @@ pub(crate) struct Branch {
 }
 
 impl SnapshotMessage {
-    pub(crate) fn new((message, state): (Arc<Message>, corriere_broker::store::DeliveryState)) -> Self {
+    pub(crate) fn new((message, state): (Arc<Message>, corriere_store::DeliveryState)) -> Self {
         let failed = state.failed_deliveries;
         Self { message, failed, is_flagged: state.possibly_delivered && failed == 0 }
     }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_amqp::Amqp;
-use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, DestinationStats};
 use corriere_core::{Clock, ConnectionId, Destination};
 use corriere_net::{BrokerContext, Listener, Network};
 use fe2o3_amqp_types::definitions::{self, Handle, Role};
 use fe2o3_amqp_types::messaging::{DeliveryState, Source, Target, TargetArchetype};
+use corriere_store::{MemoryStore};
 pub(crate) use fe2o3_amqp_types::performatives::*;
 use serde::{Deserialize, Serialize};
 use serde_amqp::de::Deserializer;

@@ -1,0 +1,43 @@
+//! An in-memory copy of the checkpoint file, for offline tools that must not modify the original.
+
+use redb::backends::InMemoryBackend;
+use redb::{Database, ReadableDatabase, StorageBackend};
+use corriere_store::fs::{DataFile, OpenMode};
+
+use super::error::unreadable;
+use super::{CheckpointError, CheckpointPosition, extent, open_database, tables};
+use crate::index::{Changes, Snapshot};
+
+#[derive(Debug)]
+pub(crate) struct Scratch(Database);
+
+impl Scratch {
+    pub(crate) fn empty() -> Result<Self, CheckpointError> {
+        open_database(InMemoryBackend::new(), OpenMode::CreateNew).map(Self)
+    }
+
+    pub(crate) fn copy_of(
+        file: &dyn DataFile,
+    ) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
+        let (copy, mut page) = (InMemoryBackend::new(), [0; extent::PAGE_BYTES as usize]);
+        copy.set_len(file.len()? / extent::PAGE_BYTES * extent::PAGE_BYTES)?;
+        for offset in (0..copy.len()?).step_by(page.len()) {
+            file.read_exact_at(&mut page, offset)?;
+            copy.write(offset, &page)?;
+        }
+        let database = open_database(copy, OpenMode::Existing)?;
+        let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
+        Ok((Self(database), snapshot, position))
+    }
+
+    /// Applies the index changes to the in-memory checkpoint and returns its updated contents.
+    pub(crate) fn merge(
+        &self,
+        changes: Changes,
+        position: CheckpointPosition,
+    ) -> Result<Snapshot, CheckpointError> {
+        let counters = changes.counters;
+        tables::write(&self.0, &[(changes, position)], counters, position).map_err(unreadable)?;
+        Ok(tables::read(&self.0.begin_read().map_err(unreadable)?)?.0)
+    }
+}

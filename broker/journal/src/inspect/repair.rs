@@ -1,0 +1,522 @@
+//! Copies the readable contents of a corrupt store to a new directory.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::collections::{HashMap};
+
+use corriere_store::fs::{FileSystem, Lock, OpenMode};
+use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName};
+
+use super::verify::{corruption_finding, missing_finding, torn_tail_finding};
+use super::view::DirectoryView;
+use super::walk::{Piece, WalkStart, walk};
+use super::{Finding, InspectError, describe};
+use crate::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Scratch};
+use crate::directory::Directory;
+use crate::error::OpenError;
+use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
+use crate::format::lsn::Lsn;
+use crate::index::reader::decode;
+use crate::index::{
+    Changes, CorruptPage, Index, Operation, Reference, Snapshot, TransactionChange, TransactionSnapshot,
+};
+use crate::segments::Segments;
+use crate::write::submission::Submission;
+use crate::write::writer::{WriteClass, WriteError, Writer};
+
+/// The result of a repair.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairReport {
+    /// Number of live messages in the new directory.
+    pub messages: u64,
+    /// Data that could not be recovered.
+    pub lost: Vec<Finding>,
+    /// Warnings about possible duplicates and discarded torn writes.
+    pub notes: Vec<Finding>,
+}
+
+/// Copies all readable live messages to a new store in `dest`, which must be empty or not exist. Preserves
+/// message order, delivery state, statistics and prepared transactions. A corrupt record is skipped, and
+/// copying continues with the next intact record.
+///
+/// If the checkpoint or an index page is unreadable, messages that were already consumed may reappear.
+///
+/// # Errors
+/// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker cannot use the
+/// partial output of a failed repair.
+pub fn repair(
+    files: &Arc<dyn FileSystem>,
+    directory: &Path,
+    dest: &Path,
+) -> Result<RepairReport, InspectError> {
+    let view = DirectoryView::open(files, directory)?;
+    let target = Target::create(files, directory, dest, view.segments.max_file_length())?;
+    let mut report = RepairReport::default();
+    let mut salvage = Salvage::from_checkpoint(&view, &mut report)?;
+    salvage.replay_journal(&view, &mut report)?;
+    let snapshot = salvage.finish(&view, &mut report)?;
+    target.write(&view, snapshot, &mut report)?;
+    Ok(report)
+}
+
+/// The state recovered from the source directory so far.
+struct Salvage {
+    scratch: Scratch,
+    position: CheckpointPosition,
+    index: Index,
+    epoch: u64,
+    has_checkpoint: bool,
+    /// Whether any journal records after the checkpoint were lost. If so, a transaction that appears to be
+    /// open may in fact have committed.
+    has_gaps: bool,
+}
+
+impl Salvage {
+    fn from_checkpoint(view: &DirectoryView, report: &mut RepairReport) -> Result<Self, InspectError> {
+        let path = view.directory.checkpoint();
+        let open_error = |error| OpenError::checkpoint(error, &path, view.directory.root());
+        let (scratch, snapshot, position, has_checkpoint) = match view.copy_checkpoint() {
+            Ok((scratch, snapshot, position)) => {
+                let changes = expand_pages(view, snapshot, position, report)?;
+                let snapshot = scratch.merge(changes, position).map_err(open_error)?;
+                (scratch, snapshot, position, true)
+            }
+            Err(error @ (CheckpointError::Missing | CheckpointError::Unreadable(_))) => {
+                report.notes.push(Finding {
+                    file: path.clone(),
+                    offset: None,
+                    description: format!(
+                        "cannot open the checkpoint: {error}; rebuilding from the journal, so \
+                         consumed messages may reappear, and delivery counts and queue statistics \
+                         are recomputed"
+                    ),
+                });
+                (
+                    Scratch::empty().map_err(open_error)?,
+                    Snapshot::default(),
+                    CheckpointPosition::default(),
+                    false,
+                )
+            }
+            Err(error) => return Err(open_error(error).into()),
+        };
+        let mut index = view.restore(snapshot);
+        index.infer_subscriptions();
+        let has_gaps = !has_checkpoint;
+        Ok(Self { scratch, position, index, epoch: position.epoch, has_checkpoint, has_gaps })
+    }
+
+    /// Replays the intact journal records into the index. Replay starts at the checkpoint, or at the
+    /// beginning of the journal if there is no checkpoint.
+    fn replay_journal(
+        &mut self,
+        view: &DirectoryView,
+        report: &mut RepairReport,
+    ) -> Result<(), InspectError> {
+        let lsn = if self.has_checkpoint { self.position.tail } else { view.first_lsn() };
+        let from = WalkStart { lsn, epoch: self.position.epoch, durable: self.position.durable };
+        let walked = walk(&view.segments, from, |piece| match piece {
+            Piece::Intact(entries) => entries.into_iter().for_each(|entry| self.apply(entry)),
+            Piece::Corrupt(range) => {
+                report.lost.push(corruption_finding(&range));
+                self.has_gaps = true;
+                range.entries.into_iter().for_each(|entry| self.apply(entry));
+            }
+            Piece::Missing { file, from, to } => {
+                let mut finding = missing_finding(file, from, to);
+                self.has_gaps = true;
+                if self.has_checkpoint {
+                    report.lost.push(finding);
+                } else {
+                    finding.description += ", unless the segment was reclaimed normally";
+                    report.notes.push(finding);
+                }
+            }
+        });
+        for segment in view.segments.live() {
+            if let Some(description) = segment.length_error() {
+                let description = format!("{description}; the truncated data is lost");
+                report.lost.push(Finding { file: segment.path, offset: Some(segment.length), description });
+            }
+        }
+        let journal_error = |error| InspectError::scan(error, view.directory.root());
+        self.epoch = walked.map_err(journal_error)?.max(self.epoch);
+        if self.has_checkpoint
+            && let Ok(scanned) = view.scan(self.position, &mut Index::default())
+        {
+            report.notes.extend(scanned.torn_tail.map(torn_tail_finding));
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, mut entry: Entry) {
+        // Without a checkpoint, a relocated copy may be the only trace of a message.
+        if let Change::Relocate(copy) = &entry.change
+            && !self.has_checkpoint
+            && copy.ids().all(|stored| self.index.find(stored).is_none())
+        {
+            entry.change = Change::Append(AppendMeta { transaction: None, ..copy.clone() });
+        }
+        self.index.apply(entry);
+    }
+
+    /// Returns the snapshot to write to the new directory. Its LSNs still refer to the source journal.
+    fn finish(mut self, view: &DirectoryView, report: &mut RepairReport) -> Result<Snapshot, InspectError> {
+        if !self.has_gaps {
+            self.index.drop_open();
+        }
+        view.apply_attempts(&mut self.index)?;
+        let file = view.directory.journal();
+        let note = |name: &SubscriptionName| {
+            let description = format!(
+                "{name} was recreated from its messages because its creation record is missing; \
+                 `no_local` is off and it has no selector"
+            );
+            Finding { file: file.clone(), offset: None, description }
+        };
+        report.notes.extend(self.index.inferred_subscriptions().map(note));
+        let merged = self.scratch.merge(self.index.take_changes(), self.position);
+        let path = view.directory.checkpoint();
+        let mut snapshot =
+            merged.map_err(|error| OpenError::checkpoint(error, &path, view.directory.root()))?;
+        snapshot.counters.last_id = snapshot.counters.last_id.max(last_large_id(&view.segments));
+        let transactions = std::mem::take(&mut snapshot.transactions);
+        for transaction in transactions {
+            if transaction.prepared.is_some() {
+                snapshot.transactions.push(transaction);
+            } else {
+                commit_sends(&mut snapshot, transaction, view, report);
+            }
+        }
+        Ok(snapshot)
+    }
+}
+
+/// Loads all paged-out index entries into memory and returns the resulting index changes. Corrupt index pages
+/// are rebuilt from the journal.
+fn expand_pages(
+    view: &DirectoryView,
+    snapshot: Snapshot,
+    position: CheckpointPosition,
+    report: &mut RepairReport,
+) -> Result<Changes, InspectError> {
+    let pages = snapshot.pages.clone();
+    let names = Snapshot { queues: snapshot.queues.clone(), ..Snapshot::default() };
+    let mut index = view.restore(snapshot);
+    index.enable_paging(Arc::clone(&view.segments));
+    let mut corrupt = Vec::new();
+    for (key, summary) in pages {
+        match index.dissolve(&[key]) {
+            Ok(()) => {}
+            Err(StoreError::Corrupt { .. }) => corrupt.push(CorruptPage::new(key, summary)),
+            Err(error) => {
+                return Err(OpenError::io(&view.directory.journal())(io::Error::other(error)).into());
+            }
+        }
+    }
+    if !corrupt.is_empty() {
+        let from = WalkStart { lsn: view.first_lsn(), epoch: 0, durable: position.durable };
+        let walked = walk(&view.segments, from, |piece| {
+            let entries = match piece {
+                Piece::Intact(entries) => entries,
+                Piece::Corrupt(range) => range.entries,
+                Piece::Missing { .. } => return,
+            };
+            for entry in entries.iter().filter(|entry| entry.lsn < position.tail) {
+                corrupt.iter_mut().for_each(|page| page.observe(&index, entry));
+            }
+        });
+        walked.map_err(|error| InspectError::scan(error, view.directory.root()))?;
+    }
+    for page in corrupt {
+        let (file, offset) = view.location(page.summary.lsn);
+        let (queue, expected) = (names.queue_name(page.key.0), page.summary.count());
+        let found = page.restore(&mut index);
+        let description = format!(
+            "an index page with {expected} messages of {queue} is unreadable; {found} messages were restored \
+             from the journal, which may be out of order or include consumed or rolled-back messages"
+        );
+        let findings = if found < expected { &mut report.lost } else { &mut report.notes };
+        findings.push(Finding { file, offset, description });
+    }
+    Ok(index.take_changes())
+}
+
+/// Returns the highest message id that has a large-message file, or 0 if there is none. The repaired store
+/// must not reuse that id.
+fn last_large_id(segments: &Segments) -> StoredId {
+    segments.large_files().last().map(|(stored, _)| *stored).unwrap_or_default()
+}
+
+/// Treats the sends of `transaction` as committed, because its commit record may have been lost to
+/// corruption. This risks duplicate messages but avoids message loss.
+fn commit_sends(
+    snapshot: &mut Snapshot,
+    transaction: TransactionSnapshot,
+    view: &DirectoryView,
+    report: &mut RepairReport,
+) {
+    let name = describe::transaction_name(&transaction.id);
+    for operation in transaction.operations {
+        let Operation::Send { stored, mut reference, enqueue_reason, .. } = operation else { continue };
+        // A send to a removed queue or subscription is dropped, as it would be by a commit.
+        let Some((.., state)) = snapshot.queues.iter_mut().find(|(queue, ..)| *queue == reference.queue)
+        else {
+            continue;
+        };
+        state.last_sequence += 1;
+        reference.sequence = state.last_sequence;
+        state.totals.enqueued += u64::from(enqueue_reason == EnqueueReason::Sent);
+        snapshot.references.push((stored, reference));
+        let (file, offset) = view.location(reference.lsn);
+        report.notes.push(Finding {
+            file,
+            offset,
+            description: format!(
+                "{} was restored although the outcome of its transaction {name} is unknown; it may \
+                 be a duplicate if that transaction was never committed",
+                snapshot.describe_message(stored, reference.queue)
+            ),
+        });
+    }
+}
+
+/// The directory to which the repaired journal is written.
+struct Target {
+    files: Arc<dyn FileSystem>,
+    directory: Directory,
+    segments: Arc<Segments>,
+    _lock: Box<dyn Lock>,
+}
+
+impl Target {
+    /// The number of message bytes to buffer before writing them to the new journal.
+    const CHUNK_BYTES: usize = 1 << 20;
+
+    fn create(
+        files: &Arc<dyn FileSystem>,
+        source: &Path,
+        dest: &Path,
+        length: u64,
+    ) -> Result<Self, InspectError> {
+        if dest.starts_with(source) || source.starts_with(dest) {
+            return Err(InspectError::Overlap {
+                source_directory: source.to_owned(),
+                directory: dest.to_owned(),
+            });
+        }
+        let directory = Directory::new(dest);
+        let state = directory.checkpoint();
+        for path in [dest, &directory.journal(), state.parent().unwrap_or(&state)] {
+            match files.list(path) {
+                Ok(entries) if entries.is_empty() => {}
+                Ok(_) => return Err(InspectError::NotEmpty { directory: dest.to_owned() }),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(OpenError::io(path)(error).into()),
+            }
+        }
+        let lock = directory.lock(&**files)?;
+        mark_unfinished(&**files, &directory, source).map_err(OpenError::io(dest))?;
+        let journal = directory.journal();
+        let segments =
+            Segments::open(Arc::clone(files), &journal, length).map_err(OpenError::io(&journal))?;
+        Ok(Self { files: Arc::clone(files), directory, segments: Arc::new(segments), _lock: lock })
+    }
+
+    /// Copies the messages in `snapshot` to the new journal, then writes the new store's checkpoint.
+    fn write(
+        self,
+        view: &DirectoryView,
+        mut snapshot: Snapshot,
+        report: &mut RepairReport,
+    ) -> Result<(), InspectError> {
+        let journal = self.directory.journal();
+        let epoch = 1;
+        let mut copier = Copier {
+            view,
+            writer: Writer::resume(Arc::clone(&self.segments), Lsn(0), epoch, Lsn(0))
+                .map_err(OpenError::io(&journal))?,
+            large_threshold: self.segments.large_threshold(),
+            buffered: Vec::new(),
+            source_lsns: Vec::new(),
+            bytes: 0,
+            locations: HashMap::new(),
+            read_results: HashMap::new(),
+        };
+        let mut references = std::mem::take(&mut snapshot.references);
+        references.sort_by_key(|(_, reference)| reference.sequence);
+        for (stored, reference) in &references {
+            copier.copy_message(*stored, reference, None, &snapshot, report)?;
+        }
+        for transaction in &snapshot.transactions {
+            for operation in &transaction.operations {
+                if let Operation::Send { stored, reference, .. } = operation {
+                    copier.copy_message(*stored, reference, Some(&transaction.id), &snapshot, report)?;
+                }
+            }
+        }
+        copier.write()?;
+        let end = copier.writer.sync().map_err(write_error)?;
+        let locations = copier.locations;
+        let moved = |reference: Reference| {
+            let NewLocation { lsn, length, large } = *locations.get(&reference.lsn)?;
+            Some(Reference { lsn, length, large, ..reference })
+        };
+        let references =
+            references.into_iter().filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
+        snapshot.references = references.collect();
+        for transaction in &mut snapshot.transactions {
+            transaction.operations.retain_mut(|operation| match operation {
+                Operation::Send { reference, .. } => {
+                    moved(*reference).map(|moved| *reference = moved).is_some()
+                }
+                Operation::Remove { .. } => true,
+            });
+        }
+        let sends = snapshot.transactions.iter().flat_map(|transaction| &transaction.operations);
+        let sends = sends.filter(|operation| matches!(operation, Operation::Send { .. })).count();
+        report.messages = (snapshot.references.len() + sends) as u64;
+        let path = self.directory.checkpoint();
+        let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
+        let mut checkpoint = Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
+        let written = checkpoint
+            .write(snapshot_to_changes(snapshot), CheckpointPosition { epoch, tail: end, durable: end });
+        written.and_then(|()| checkpoint.close()).map_err(OpenError::io(&path))?;
+        let root = self.directory.root();
+        let removed = self.files.remove(&self.directory.repair_marker());
+        removed.and_then(|()| self.files.sync_directory(root)).map_err(OpenError::io(root))?;
+        Ok(())
+    }
+}
+
+/// Creates a marker file that stops a broker from opening the destination directory until the repair
+/// completes.
+fn mark_unfinished(files: &dyn FileSystem, directory: &Directory, source: &Path) -> io::Result<()> {
+    let marker = files.open(&directory.repair_marker(), OpenMode::CreateNew)?;
+    marker.write_all_at(source.display().to_string().as_bytes(), 0)?;
+    marker.sync_data()?;
+    files.sync_directory(directory.root())
+}
+
+/// A record's location in the new journal.
+#[derive(Clone, Copy)]
+struct NewLocation {
+    lsn: Lsn,
+    length: u32,
+    large: Option<LargeFile>,
+}
+
+/// Copies message records from the old journal to the new one.
+struct Copier<'a> {
+    view: &'a DirectoryView,
+    writer: Writer,
+    large_threshold: u64,
+    buffered: Vec<Submission>,
+    /// The LSN that each buffered record had in the source journal.
+    source_lsns: Vec<Lsn>,
+    bytes: usize,
+    /// The location of each copied record in the new journal, keyed by its LSN in the old journal.
+    locations: HashMap<Lsn, NewLocation>,
+    /// The outcome of reading each source record, keyed by LSN. Several recipients can share a record, so
+    /// this cache prevents the record from being copied twice.
+    read_results: HashMap<Lsn, Result<(), String>>,
+}
+
+impl Copier<'_> {
+    fn copy_message(
+        &mut self,
+        stored: StoredId,
+        reference: &Reference,
+        transaction: Option<&StoreTransaction>,
+        snapshot: &Snapshot,
+        report: &mut RepairReport,
+    ) -> Result<(), InspectError> {
+        let outcome = match self.read_results.get(&reference.lsn) {
+            Some(known) => known.clone(),
+            None => {
+                let outcome = self.encode(stored, reference, transaction);
+                self.read_results.insert(reference.lsn, outcome.clone());
+                outcome
+            }
+        };
+        if let Err(error) = outcome {
+            let (file, offset) = self.view.location(reference.lsn);
+            let description =
+                format!("{} is lost: {error}", snapshot.describe_message(stored, reference.queue));
+            report.lost.push(Finding { file, offset, description });
+        }
+        if self.bytes >= Target::CHUNK_BYTES { self.write() } else { Ok(()) }
+    }
+
+    /// Reads a message record from the old journal and encodes it for the new journal. The message keeps its
+    /// stored ids.
+    fn encode(
+        &mut self,
+        stored: StoredId,
+        reference: &Reference,
+        transaction: Option<&StoreTransaction>,
+    ) -> Result<(), String> {
+        let decoded = decode(&self.view.segments, stored, reference).map_err(|error| error.to_string())?;
+        let AppendMeta { stored, recipients, enqueue_reason, delivery_time, .. } = decoded.record.meta()?;
+        let operation = StoreOperation::Append {
+            stored,
+            recipients,
+            reason: enqueue_reason,
+            message: decoded.original,
+            delivery_time,
+            transaction: transaction.cloned(),
+        };
+        let encoded =
+            Submission::new(&[operation], self.large_threshold).map_err(|error| error.to_string())?;
+        if encoded.records() > 1 {
+            return Err("its recipients do not fit in one record of the new journal".to_owned());
+        }
+        self.bytes += encoded.len();
+        self.buffered.push(encoded);
+        self.source_lsns.push(reference.lsn);
+        Ok(())
+    }
+
+    fn write(&mut self) -> Result<(), InspectError> {
+        let written = self.writer.write(&self.buffered, WriteClass::Removal).map_err(write_error)?;
+        // Each submission holds exactly one record.
+        for (from, entry) in self.source_lsns.drain(..).zip(written.entries) {
+            if let Entry { lsn, length, change: Change::Append(AppendMeta { large, .. }) } = entry {
+                self.locations.insert(from, NewLocation { lsn, length, large });
+            }
+        }
+        self.buffered.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+}
+
+fn write_error(error: WriteError) -> InspectError {
+    let (WriteError::Full { path, error } | WriteError::Io { path, error, .. }) = error;
+    OpenError::Io { path, error }.into()
+}
+
+/// Converts a snapshot to the changes that recreate it in an empty checkpoint.
+fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
+    let opened = |TransactionSnapshot { number, id, prepared, operations }| TransactionChange::Open {
+        number,
+        id,
+        prepared,
+        from: 0,
+        operations,
+    };
+    Changes {
+        counters: snapshot.counters,
+        references: snapshot
+            .references
+            .into_iter()
+            .map(|(stored, reference)| (stored, Some(reference)))
+            .collect(),
+        queues: snapshot.queues,
+        producers: snapshot.producers.into_iter().map(|(name, producer)| (name, Some(producer))).collect(),
+        transactions: snapshot.transactions.into_iter().map(opened).collect(),
+        ..Changes::default()
+    }
+}

@@ -1,0 +1,74 @@
+//! The methods that only a [replica](crate::replica) needs.
+
+use std::sync::Arc;
+
+use corriere_store::{Backup, Recovered, StoreError, StoreOperation};
+
+use super::JournalStore;
+use crate::attempts::InFlight;
+use crate::backup::JournalBackup;
+use crate::replica::{Export, ExportedFile};
+
+#[doc(hidden)]
+impl JournalStore {
+    /// Returns the current contents of the store. Open transactions are left out.
+    ///
+    /// # Errors
+    /// Fails if an index page cannot be read.
+    pub fn contents(&self) -> Result<Recovered, StoreError> {
+        let index = &mut self.core.shared_index.lock_purged().index;
+        index.page_in_prepared_acks();
+        index.check().map(|()| index.recovered())
+    }
+
+    /// Returns the operations that have the effect of crash recovery: they roll back the open transactions and
+    /// update the messages that were in flight.
+    ///
+    /// # Errors
+    /// Fails if an index page cannot be read.
+    pub fn recovery_operations(&self, in_flight: InFlight) -> Result<Vec<StoreOperation>, StoreError> {
+        self.core.shared_index.lock_current().index.recovery_operations(in_flight)
+    }
+
+    /// Returns the size of the segments that are in use and of the large message files, in bytes.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        let segments = &self.core.segments;
+        segments.live().iter().map(|segment| segment.length).sum::<u64>()
+            + segments.large_files().iter().map(|(_, length)| length).sum::<u64>()
+    }
+
+    /// Begins a backup in which the messages `in_flight` count as delivered.
+    ///
+    /// # Errors
+    /// See [`JournalStore::export`].
+    pub fn backup_with(&self, in_flight: &InFlight) -> Result<Box<dyn Backup>, StoreError> {
+        let (files, dir_lock) = (self.core.segments.file_system(), Arc::clone(&self.core.dir_lock));
+        // A checkpoint would write to a directory that another process may own by now.
+        if dir_lock.is_released() {
+            return Err(StoreError::Closed);
+        }
+        Ok(Box::new(JournalBackup::new(files, dir_lock, self.export()?, in_flight)))
+    }
+
+    /// Returns a copy of the store that contains every completed batch.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint cannot be written or read.
+    pub fn export(&self) -> Result<Export, StoreError> {
+        self.core.checkpoint()?;
+        let checkpointer = self.core.checkpointer.lock();
+        let checkpoint = checkpointer.checkpoint.contents();
+        let checkpoint = checkpoint.map_err(|error| StoreError::Io(format!("checkpoint: {error}")))?;
+        let segments = &self.core.segments;
+        let mut files = Vec::new();
+        for segment in segments.live() {
+            let used = checkpointer.position.tail.0.saturating_sub(segment.base.0).min(segment.length);
+            files.push(ExportedFile { path: segment.path, used, length: segment.length });
+        }
+        for (stored, length) in segments.large_files() {
+            files.push(ExportedFile { path: segments.large_path(stored), used: length, length });
+        }
+        Ok(Export { checkpoint, files, _pin: Arc::clone(&checkpointer.exports) })
+    }
+}

@@ -1,4 +1,0 @@
-//! The binary encoding of messages, shared by the journal, the spill file and the SQL store.
-
-pub(crate) mod fields;
-pub(crate) mod message;
