@@ -1,7 +1,6 @@
 //! The configured routing: forwarding rules, virtual topics and declared destinations.
 
-use std::collections::BTreeSet;
-
+use corriere_core::collections::{LookupSet};
 use corriere_core::virtual_topics::{consumer_queues, most_specific, topic_of};
 use corriere_core::{Destination, DestinationPattern, Selector};
 
@@ -102,7 +101,7 @@ impl BrokerConfig {
                 && !is_internal(to)
                 && !to.name().replacen(SOURCE_PLACEHOLDER, "", 1).contains(['{', '}'])
         };
-        let mut acyclic = BTreeSet::new();
+        let mut acyclic = LookupSet::new();
         for rule in &self.forwards {
             if rule.to.is_empty() || !rule.to.iter().all(is_valid_target) {
                 let reason =
@@ -128,7 +127,7 @@ impl BrokerConfig {
         source: &Destination,
         is_mirrored: bool,
         path: &mut Vec<Destination>,
-        acyclic: &mut BTreeSet<(Destination, bool)>,
+        acyclic: &mut LookupSet<(Destination, bool)>,
     ) -> bool {
         let is_cycle = path.contains(source);
         path.push(source.clone());

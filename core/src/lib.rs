@@ -26,6 +26,8 @@ pub mod attempts;
 #[doc(hidden)]
 pub mod broker_url;
 #[doc(hidden)]
+pub mod collections;
+#[doc(hidden)]
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;

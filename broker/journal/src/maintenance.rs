@@ -7,8 +7,8 @@
 
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use parking_lot::Mutex;
 use corriere_store::{Completion, StoreError};
 
@@ -53,8 +53,8 @@ pub(super) struct Maintenance {
     page_write: Mutex<Option<PendingWrite>>,
     /// The size of each segment's live records at the previous compaction run, keyed by the segment's base
     /// LSN.
-    previous_round: Mutex<BTreeMap<Lsn, u64>>,
-    measurements: Mutex<BTreeMap<Lsn, Measurement>>,
+    previous_round: Mutex<LookupMap<Lsn, u64>>,
+    measurements: Mutex<LookupMap<Lsn, Measurement>>,
 }
 
 impl Maintenance {
@@ -108,7 +108,7 @@ impl Maintenance {
         sparse.pop();
         // Unless space is short, give consumers one round to empty a segment.
         sparse.retain(|segment| {
-            let is_sparse = |live: &BTreeMap<_, u64>| {
+            let is_sparse = |live: &LookupMap<_, u64>| {
                 live.get(&segment.base).is_some_and(|it| *it <= segment.length / SPARSE_RATIO)
             };
             is_sparse(&live) && (is_urgent || is_sparse(&previous))
@@ -133,12 +133,12 @@ impl Maintenance {
     /// Returns an upper bound on the bytes of live records in each segment, for choosing segments to compact.
     /// If an estimate is too coarse to tell whether a segment is sparse, reads index pages to get the exact
     /// size.
-    fn live_bytes(&self) -> BTreeMap<Lsn, u64> {
+    fn live_bytes(&self) -> LookupMap<Lsn, u64> {
         let mut segments = self.segments.live();
         // The active segment can still grow, which would invalidate its measurement.
         segments.pop();
         let estimates = self.index.lock_purged().index.live_bytes();
-        let mut live: BTreeMap<_, _> = estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
+        let mut live: LookupMap<_, _> = estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
         let (mut measurements, mut budget) = (self.measurements.lock(), MAX_MEASUREMENTS);
         measurements.retain(|base, _| estimates.contains_key(base));
         for segment in segments {

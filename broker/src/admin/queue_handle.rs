@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{HashSet};
 
+use corriere_core::collections::{LookupSet};
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
@@ -338,7 +339,7 @@ impl QueueHandle {
                 }
             }
             if let (AdminAction::Retry, Some(payer)) = (&action, &self.payer) {
-                let mut origins: BTreeSet<_> =
+                let mut origins: LookupSet<_> =
                     messages.iter().filter_map(|(_, it)| it.original_destination()).collect();
                 origins.retain(|origin| !internal::is_internal(origin));
                 for origin in origins {

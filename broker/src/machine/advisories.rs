@@ -4,9 +4,10 @@
 //! flow control. If there are no subscribers, the broker builds no advisories and only tracks which consumers
 //! and producers are open.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::advisory::{
     self, Advisory, AdvisoryTopic, CONNECTION_TOPIC, ConsumerDetails, TOPIC_PREFIX, is_advisory_topic,
 };
@@ -181,12 +182,12 @@ pub(crate) struct Advisories {
     endpoints: BTreeMap<EndpointKey, Endpoint>,
     /// The number of open consumers or producers on each destination. The string in the key is the name of
     /// the advisory message property that reports the count, such as `consumerCount`.
-    counts: BTreeMap<(&'static str, Destination), i32>,
+    counts: LookupMap<(&'static str, Destination), i32>,
     pending: VecDeque<Notice>,
     last_id: Option<MessageId>,
     /// The consumers that were lagging at the last slow-consumer check. The value is `true` if the consumer
     /// has already been reported as slow.
-    lagging: BTreeMap<ConsumerKey, bool>,
+    lagging: LookupMap<ConsumerKey, bool>,
     is_check_scheduled: bool,
 }
 

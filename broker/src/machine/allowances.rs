@@ -3,8 +3,9 @@
 //! Only messages that are accepted during a shortage are recorded, so other sends cost nothing. A message counts
 //! until its body leaves memory, even if its sender has disconnected.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use corriere_core::collections::{LookupMap};
 
 use super::errors::Expected;
 
@@ -17,11 +18,11 @@ const MAX_ALLOWANCES: u64 = 8;
 pub(crate) struct Allowances {
     bytes_per_user: u64,
     /// A user can exceed the allowance with sends that the reserve or the overdraft has admitted.
-    used_by_user: BTreeMap<Arc<str>, u64>,
+    used_by_user: LookupMap<Arc<str>, u64>,
     /// The sum of `used_by_user`, without what exceeds a user's allowance.
     used: u64,
     /// The user and the bytes that were charged for each body, keyed by the body's address.
-    bodies: BTreeMap<usize, (Arc<str>, u64)>,
+    bodies: LookupMap<usize, (Arc<str>, u64)>,
 }
 
 impl Allowances {

@@ -18,8 +18,9 @@
 //! delivery count therefore starts to rise first. If that message is causing the crashes, it reaches the
 //! redelivery limit before the older message does.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::TransactionId;
 use corriere_store::{Attempt, AttemptSlot};
 
@@ -32,7 +33,7 @@ use super::io::SlotUpdate;
 pub(crate) struct AttemptTracker {
     /// The two attempt slots (see the module docs) of each consumer. One records its latest delivery, and the
     /// other its oldest unacknowledged delivery.
-    slots: BTreeMap<ConsumerKey, [Slot; 2]>,
+    slots: LookupMap<ConsumerKey, [Slot; 2]>,
     /// The consumers whose attempt slots may be out of date. Their slots are updated at the end of the
     /// current state machine step.
     dirty: Vec<ConsumerKey>,

@@ -6,8 +6,9 @@
 use std::cmp::Reverse;
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, Weak};
-use std::collections::{BTreeMap, HashMap, hash_map};
+use std::collections::{HashMap, hash_map};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
@@ -198,8 +199,8 @@ pub(crate) struct ReleasePlan {
     /// The entries whose bodies would be freed.
     pub(crate) entries: Vec<EntryKey>,
     pub(crate) bytes: u64,
-    by_reference: BTreeMap<StoredId, Vec<EntryKey>>,
-    by_body: BTreeMap<*const Body, Vec<StoredId>>,
+    by_reference: LookupMap<StoredId, Vec<EntryKey>>,
+    by_body: LookupMap<*const Body, Vec<StoredId>>,
 }
 
 impl ReleasePlan {

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use bytes::Bytes;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter};
 use corriere_core::quota::Charge;
@@ -126,7 +127,7 @@ pub(crate) struct Mailbox {
     pub(crate) replays: BTreeMap<u64, Replay>,
     pub(crate) replay_due: Option<Timestamp>,
     /// The replays that have left `replays` for a [`ReplayWrite`]. [`Replay::last_id`] tells those of one filter apart.
-    pub(crate) writing_replays: BTreeMap<u64, StoredId>,
+    pub(crate) writing_replays: LookupMap<u64, StoredId>,
     /// The filters are boxed because most mailboxes have few, and a map allocates room for eleven.
     filters: BTreeMap<FilterKey, Box<Filter>>,
     /// The entries that have been stored.
@@ -148,7 +149,7 @@ impl Mailbox {
             will: None,
             replays: BTreeMap::new(),
             replay_due: None,
-            writing_replays: BTreeMap::new(),
+            writing_replays: LookupMap::new(),
             filters: BTreeMap::new(),
             state: BTreeMap::new(),
             bytes: 0,
@@ -296,7 +297,7 @@ pub(crate) struct Mailboxes {
     attachments: HashMap<ConnectionKey, Attachment, DefaultHashBuilder>,
     wills: HashMap<u64, Box<Will>, DefaultHashBuilder>,
     /// The number of filters that refer to each group's shared subscription.
-    members: BTreeMap<Arc<str>, usize>,
+    members: LookupMap<Arc<str>, usize>,
     /// The shared subscriptions that have lost their last member, and are deleted once they are settled.
     abandoned: BTreeSet<Arc<str>>,
     /// The topics that exist only because a connection with a mailbox has published to them, oldest first.

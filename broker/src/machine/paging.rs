@@ -1,8 +1,9 @@
 //! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in progress.
 
 use std::ops::Range;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_store::{StoredId};
 
 use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
@@ -80,7 +81,7 @@ pub(crate) struct Spills {
     pub(crate) urgent: Candidates,
     pub(crate) writing: Vec<Spilling>,
     /// The queue entries of the uncommitted messages in `writing` that have been committed since.
-    pub(crate) committed: BTreeMap<StoredId, EntryKey>,
+    pub(crate) committed: LookupMap<StoredId, EntryKey>,
     /// The error from the last spill write, if that write failed. Spilling is paused until the error is
     /// cleared.
     pub(crate) error: Option<String>,
@@ -98,7 +99,7 @@ pub(crate) struct Pager {
     candidates: Candidates,
     /// Tracks the spilling of messages to temporary storage. `None` if the broker has no temporary storage.
     spills: Option<Spills>,
-    loads: BTreeMap<StoredId, Load>,
+    loads: LookupMap<StoredId, Load>,
     /// The ids of the messages to page in, collected during the current state machine step.
     requests: Vec<StoredId>,
     /// The queue entries that may be evicted from memory because their bodies were paged out, oldest first. A
@@ -108,7 +109,7 @@ pub(crate) struct Pager {
     /// The number of entries in the index page most recently read from the store. At least this many entries
     /// stay in memory, even if `index_cache_size` is smaller.
     last_page_size: usize,
-    scan_waiters: BTreeMap<PageKey, BTreeSet<ScanWaiter>>,
+    scan_waiters: LookupMap<PageKey, BTreeSet<ScanWaiter>>,
     /// The number of times that a consumer has been visited to release its prefetched bodies.
     prefetch_releases: u64,
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::vec::IntoIter;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::{AccessCheck, Ack, Cause, ProviderError, RemotePeer};
 use corriere_core::{ConnectionId, Destination, SessionId, Xid};
 use corriere_store::{StoreOperation};
@@ -247,7 +248,7 @@ pub(crate) struct Settlement {
 pub(crate) struct Settlements {
     by_owner: BTreeMap<ConnectionKey, Settlement>,
     /// The number of settlements that have paused each queue.
-    pauses: BTreeMap<QueueKey, usize>,
+    pauses: LookupMap<QueueKey, usize>,
     /// The consumers that are returning messages, and have too many queues to pause them all in one step. Each of
     /// their queues is paused when it would next dispatch.
     returning: BTreeSet<ConsumerKey>,

@@ -8,6 +8,7 @@
 use std::mem::take;
 use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::ProviderError;
 use corriere_store::{StoreOperation};
 
@@ -58,7 +59,7 @@ pub(crate) struct StoreWrites<C> {
     appends_in_flight: usize,
     /// For each request that is waiting for the store: the number of its incomplete batches, and the first
     /// error so far.
-    requests: BTreeMap<RequestId, (usize, Option<ProviderError>)>,
+    requests: LookupMap<RequestId, (usize, Option<ProviderError>)>,
     last_id: u64,
 }
 
@@ -70,7 +71,7 @@ impl<C: Continuation> StoreWrites<C> {
             transfers: Vec::new(),
             in_flight: BTreeMap::new(),
             appends_in_flight: 0,
-            requests: BTreeMap::new(),
+            requests: LookupMap::new(),
             last_id: 0,
         }
     }

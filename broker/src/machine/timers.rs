@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupSet};
 use corriere_core::Timestamp;
 
 use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
@@ -73,7 +74,7 @@ pub(crate) struct Timers {
     /// The postponed work in first-in, first-out order, so that expensive work cannot starve the rest.
     postponed: VecDeque<Timer>,
     /// The elements of `postponed`.
-    is_postponed: BTreeSet<Timer>,
+    is_postponed: LookupSet<Timer>,
 }
 
 impl Timers {

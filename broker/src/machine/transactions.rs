@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Account, Charge, Resource};
@@ -76,7 +77,7 @@ pub(crate) struct Transaction {
     /// The open connections that have joined this XA branch. Each value is the number of the connection's
     /// sessions that have not called XA `end` yet. Empty for a local transaction, because the transaction's
     /// key identifies its connection.
-    participants: BTreeMap<ConnectionKey, u64>,
+    participants: LookupMap<ConnectionKey, u64>,
     /// The time at which the branch was prepared. `None` if it was recovered from the store.
     prepared_at: Option<Timestamp>,
     phase: Phase,
@@ -99,7 +100,7 @@ pub(crate) struct Transaction {
 impl Transaction {
     fn new(store_id: StoreTransaction, work: Work) -> Self {
         Self {
-            participants: BTreeMap::new(),
+            participants: LookupMap::new(),
             prepared_at: None,
             phase: Phase::Active,
             store_id,
@@ -271,7 +272,7 @@ pub(crate) struct Transactions {
     /// The participants of all XA branches, so that a closing connection finds its own.
     joined: BTreeSet<(ConnectionKey, TransactionId)>,
     /// The number of each user's recovered branches, and their charge once the user has connected.
-    recovered: BTreeMap<Arc<str>, (u64, Option<Charge>)>,
+    recovered: LookupMap<Arc<str>, (u64, Option<Charge>)>,
     next_prepare_order: u64,
     /// The XA branches that an operator has completed heuristically. They are kept, in memory only, until the
     /// transaction manager has learned the outcome.
@@ -522,9 +523,9 @@ impl Transactions {
 
     /// Returns the queues from which transactions have received messages, each with whether the transaction is
     /// prepared. Only a sample of a large transaction is examined, so a queue may be missing.
-    pub(crate) fn held_queues(&self) -> BTreeSet<(QueueKey, bool)> {
+    pub(crate) fn held_queues(&self) -> LookupSet<(QueueKey, bool)> {
         const SAMPLED_ACKS: usize = 16;
-        let mut held = BTreeSet::new();
+        let mut held = LookupSet::new();
         for transaction in self.by_key.values() {
             let (acks, is_prepared) =
                 (&transaction.work.acks, matches!(transaction.phase, Phase::Prepared(_)));

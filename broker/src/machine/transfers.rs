@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Timestamp, Value};
@@ -67,9 +68,9 @@ pub(crate) struct Transfers {
     /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
     pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
     /// Where the search for overdue messages continues in each durable subscription whose replacement has failed.
-    pub(crate) restored: BTreeMap<QueueKey, Position>,
+    pub(crate) restored: LookupMap<QueueKey, Position>,
     /// The partial results of admin requests in progress.
-    requests: BTreeMap<RequestId, OperationCounts>,
+    requests: LookupMap<RequestId, OperationCounts>,
 }
 
 impl Transfers {

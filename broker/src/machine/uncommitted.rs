@@ -9,8 +9,9 @@
 //! only the start of a transaction.
 
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId};
 use corriere_store::{StoredId};
@@ -88,10 +89,10 @@ pub(crate) struct UncommittedSends {
     recent: KeptSends,
     flagged: KeptSends,
     /// The size of the latest message with the retain property for each topic, including blocked sends, and the sum.
-    reserved: BTreeMap<Arc<str>, u64>,
+    reserved: LookupMap<Arc<str>, u64>,
     reserved_bytes: u64,
     /// The latest retained sends of each topic, separately for those with and without the retain property.
-    retained_by_topic: BTreeMap<(Target, bool), VecDeque<usize>>,
+    retained_by_topic: LookupMap<(Target, bool), VecDeque<usize>>,
 }
 
 impl UncommittedSends {

@@ -1,8 +1,8 @@
 //! Rate limiting for flow control warnings.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use corriere_core::collections::{LookupSet};
 use corriere_core::{Destination, Timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -18,7 +18,7 @@ pub(crate) enum WarningKind {
 #[derive(Debug, Default)]
 pub(crate) struct Warnings {
     interval_end: Timestamp,
-    reported: BTreeSet<(Destination, WarningKind)>,
+    reported: LookupSet<(Destination, WarningKind)>,
 }
 
 impl Warnings {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::{io, thread};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::{Destination, Message};
 use parking_lot::Mutex;
 use corriere_store::fs::{DataFile, Disk, FileSystem, OpenMode};
@@ -28,7 +29,7 @@ const LIMIT_BYTES_PER_ENTRY: u64 = 4096;
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
 /// Maps each spilled message to its record in the spill file and its `JMSDestination`. A message is written
 /// once, and all of its recipients share the record.
-type Index = Arc<Mutex<BTreeMap<StoredId, (Arc<Record>, Option<Destination>)>>>;
+type Index = Arc<Mutex<LookupMap<StoredId, (Arc<Record>, Option<Destination>)>>>;
 
 /// A handle to the thread that owns the spill file. The thread executes requests in submission order, and
 /// stops when this handle is dropped.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::Timestamp;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
 use hashlink::{LinkedHashMap};
@@ -21,7 +21,7 @@ pub(super) struct State {
     pub(super) connections: LinkedHashMap<ConnectionKey, ConnectionEntry>,
     pub(super) pending: PendingCommands,
     /// Reply channels of admin requests in progress.
-    admin_replies: BTreeMap<RequestId, AdminReplySender>,
+    admin_replies: LookupMap<RequestId, AdminReplySender>,
     pub(super) work: EffectQueue<Work>,
     pub(super) recorder: Recorder,
     /// Buffered results of completed store batches. The next call to `step` passes them to the state machine
@@ -38,7 +38,7 @@ pub(super) struct State {
     last_connection: u64,
     last_request_id: u64,
     /// Time of the latest warning for each kind of rejected request.
-    warned_at: BTreeMap<Warning, Timestamp>,
+    warned_at: LookupMap<Warning, Timestamp>,
     /// The time at which the state machine's next timer is due.
     pub(super) wake_at: Option<Timestamp>,
     pub(super) timer_deadline: Option<Timestamp>,
@@ -75,7 +75,7 @@ impl State {
             machine,
             connections: LinkedHashMap::new(),
             pending: PendingCommands::new(send_timeout),
-            admin_replies: BTreeMap::new(),
+            admin_replies: LookupMap::new(),
             work: EffectQueue::new(),
             recorder: Recorder::default(),
             completed: Vec::new(),
@@ -84,7 +84,7 @@ impl State {
             deferred_sends: 0,
             last_connection: 0,
             last_request_id: 0,
-            warned_at: BTreeMap::new(),
+            warned_at: LookupMap::new(),
             wake_at: None,
             timer_deadline: None,
             stopped: None,

@@ -3,9 +3,9 @@
 //! The session lock must be taken before a buffer lock. The sink never takes a session lock. No lock is held
 //! across an await.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::collections::{VecDeque};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -14,6 +14,7 @@ use super::exception_listener::ExceptionListener;
 use super::slow_consumer::{SlowConsumer, SlowConsumerNotifier};
 use crate::id::SubscriptionId;
 use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
+use crate::collections::{LookupMap};
 
 /// Routes a connection's deliveries and events to its consumers.
 ///
@@ -24,7 +25,7 @@ pub(super) struct Sink {
     started: AtomicBool,
     interrupted: AtomicBool,
     failure: OnceLock<ProviderError>,
-    buffers: RwLock<BTreeMap<SubscriptionId, Arc<Buffer>>>,
+    buffers: RwLock<LookupMap<SubscriptionId, Arc<Buffer>>>,
     slow_consumers: SlowConsumerNotifier,
     exception_listener: ExceptionListener,
 }

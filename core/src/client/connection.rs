@@ -1,6 +1,5 @@
 //! Client connections to a broker.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,6 +16,7 @@ use crate::provider::{
     Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
 };
 use crate::time::Clock;
+use crate::collections::{LookupMap};
 
 /// A connection to a broker. Consumers receive nothing until [`Connection::start`] is called.
 ///
@@ -43,7 +43,7 @@ pub(super) struct ConnectionInner {
     provider: Arc<dyn ProviderConnection>,
     sink: Arc<Sink>,
     clock: Clock,
-    sessions: Mutex<BTreeMap<SessionId, Weak<dyn ConnectionSession>>>,
+    sessions: Mutex<LookupMap<SessionId, Weak<dyn ConnectionSession>>>,
     /// Whether the connection has started closing. No sessions can be created once this is set.
     closing: AtomicBool,
     closed: AtomicBool,

@@ -3,15 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
-/// The number of slots that an empty map may keep allocated.
-const IDLE_SLOTS: usize = 16;
-
-/// Returns the capacity to which a mostly empty collection should shrink. Without this, one message that is never
-/// acknowledged would keep the memory of the largest burst allocated.
-pub(crate) fn reduced_capacity(len: usize, capacity: usize) -> Option<usize> {
-    let reduced = IDLE_SLOTS.max(2 * len);
-    (len <= capacity / 8 && reduced < capacity).then_some(reduced)
-}
+use corriere_core::collections::reduced_capacity;
 
 /// An ordered map in a ring buffer. Appending an entry, removing the oldest one and finding one among consecutive
 /// numbers take constant time. Only an insertion between two entries takes linear time.

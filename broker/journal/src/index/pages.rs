@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::Timestamp;
 use corriere_core::message::Priority;
 use corriere_store::{DeliveryState, PageSummary, StoreError, StoredId};
@@ -69,7 +70,7 @@ pub(super) struct Pages {
     /// The earliest-expiring rows of each page that was evicted from `cache`. Scheduled and expiring messages
     /// are removed in time order, not page order, so without these rows each removal would read a page from
     /// disk.
-    excerpts: BTreeMap<PageKey, IndexPage>,
+    excerpts: LookupMap<PageKey, IndexPage>,
     /// Number of messages whose index entries are paged out to disk.
     pub(super) messages: u64,
     /// Number of entries added to the in-memory index since `plan_pages` last finished a scan. Used to limit

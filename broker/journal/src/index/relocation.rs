@@ -1,8 +1,7 @@
 //! Index support for journal compaction: finds the live records in a segment, and updates index entries after
 //! those records are copied.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_store::{StoreError};
 
 use super::Index;
@@ -41,8 +40,8 @@ impl Index {
     /// Estimates the size of the live records in each segment, keyed by base LSN, without reading any pages.
     /// Segments without live records are omitted. Segments that hold uncommitted messages are also omitted,
     /// because compaction cannot move such messages.
-    pub(crate) fn live_bytes(&self) -> BTreeMap<Lsn, LiveBytes> {
-        let mut live = BTreeMap::<_, LiveBytes>::new();
+    pub(crate) fn live_bytes(&self) -> LookupMap<Lsn, LiveBytes> {
+        let mut live = LookupMap::<_, LiveBytes>::new();
         // The references to a shared record have consecutive ids.
         let mut previous = None;
         for reference in self.references.values().filter(|it| previous.replace(it.lsn) != Some(it.lsn)) {
@@ -50,7 +49,7 @@ impl Index {
                 live.entry(base).or_default().resident += u64::from(reference.length);
             }
         }
-        let mut by_owner = BTreeMap::<_, u64>::new();
+        let mut by_owner = LookupMap::<_, u64>::new();
         for ((number, _), page) in self.pages() {
             if let Some(base) = self.segment_of(page.lsn) {
                 live.entry(base).or_default().pages += u64::from(page.length);
@@ -71,10 +70,10 @@ impl Index {
     }
 
     /// Returns the LSN and length of each live message record in a segment.
-    pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<BTreeSet<(Lsn, u32)>, StoreError> {
+    pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<LookupSet<(Lsn, u32)>, StoreError> {
         let pages = self.pages().filter(|(_, page)| page.pins().any(|lsn| segment.contains(lsn)));
         let record = |(_, it): (_, super::Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
-        let mut records: BTreeSet<_> = self.live().filter_map(record).collect();
+        let mut records: LookupSet<_> = self.live().filter_map(record).collect();
         for key in pages.map(|(key, _)| key).collect::<Vec<_>>() {
             records.extend(self.paged(&[key])?.into_iter().filter_map(record));
         }

@@ -6,8 +6,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::Message;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use corriere_store::{LoadCallback, ScanCallback, ScanRange, StoreError, StoredId};
@@ -211,7 +211,7 @@ impl SharedIndex {
         };
         let mut span = Span::default();
         // The recipients of one record must share its body, or one request could need many times the memory limit.
-        let mut shared = BTreeMap::<Lsn, Decoded>::new();
+        let mut shared = LookupMap::<Lsn, Decoded>::new();
         let messages = found.iter().enumerate().map(|(index, (stored, location))| {
             let mut references = found[index..].iter().map_while(|(_, it)| it.as_ref().ok()?.as_ref());
             let reference = references.next();

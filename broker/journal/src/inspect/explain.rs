@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_store::fs::FileSystem;
 use corriere_store::{StoredId};
 
@@ -46,7 +47,7 @@ struct SegmentReport<'a> {
     position: CheckpointPosition,
     scanned: ScanResult,
     /// The live messages in each segment, keyed by the segment's base LSN.
-    usages: BTreeMap<Lsn, SegmentUsage>,
+    usages: LookupMap<Lsn, SegmentUsage>,
 }
 
 /// The live messages that prevent a segment from being reclaimed.
@@ -60,8 +61,8 @@ struct SegmentUsage {
     first: Option<(Lsn, StoredId)>,
 }
 
-fn segment_usages(snapshot: &Snapshot, segments: &[Segment]) -> BTreeMap<Lsn, SegmentUsage> {
-    let mut usages = BTreeMap::<Lsn, SegmentUsage>::new();
+fn segment_usages(snapshot: &Snapshot, segments: &[Segment]) -> LookupMap<Lsn, SegmentUsage> {
+    let mut usages = LookupMap::<Lsn, SegmentUsage>::new();
     let mut record = |stored: StoredId, reference: &Reference, is_prepared: bool| {
         let next = segments.partition_point(|segment| segment.base <= reference.lsn);
         let Some(segment) = next.checked_sub(1).map(|index| &segments[index]) else { return };

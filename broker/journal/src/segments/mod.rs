@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use parking_lot::Mutex;
 use corriere_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
 use corriere_store::{StoredId};
@@ -86,7 +87,7 @@ struct State {
     next_spare: u64,
     /// Length of the checkpoint file in bytes. Tracked here because the store limit includes the checkpoint.
     checkpoint_bytes: u64,
-    large: BTreeMap<StoredId, u64>,
+    large: LookupMap<StoredId, u64>,
     /// The size of the last write rejected by the store limit: (number of new segments, bytes of large
     /// message files).
     last_rejected: Option<(usize, u64)>,

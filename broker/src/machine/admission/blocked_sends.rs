@@ -1,8 +1,10 @@
 //! A wait queue for sends that are blocked by flow control.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::hash::Hash;
+use std::collections::{BTreeMap, BTreeSet};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Message, ProducerId, Timestamp};
 
@@ -88,10 +90,10 @@ pub(crate) enum Lane {
 pub(crate) struct BlockedSends {
     sends: BTreeMap<u64, (BlockedSend, Lane)>,
     by_producer: BTreeMap<ProducerKey, BTreeSet<u64>>,
-    lanes: BTreeMap<Lane, BTreeSet<u64>>,
+    lanes: LookupMap<Lane, BTreeSet<u64>>,
     /// The oldest send of each lane.
     fronts: BTreeSet<u64>,
-    by_destination: BTreeMap<Destination, BTreeSet<u64>>,
+    by_destination: LookupMap<Destination, BTreeSet<u64>>,
 }
 
 impl BlockedSends {
@@ -111,7 +113,10 @@ impl BlockedSends {
         self.leave_lane(producer);
         let (blocked, _) = self.sends.remove(&number)?;
         unindex(&mut self.by_destination, &blocked.demand.destination, number);
-        unindex(&mut self.by_producer, &producer, number);
+        if let Some(numbers) = self.by_producer.get_mut(&producer).expected() {
+numbers.remove(&number);
+if numbers.is_empty() { self.by_producer.remove(&producer); }
+}
         self.enter_lane(producer);
         Some(blocked)
     }
@@ -185,7 +190,7 @@ impl BlockedSends {
     }
 }
 
-fn unindex<K: Ord>(index: &mut BTreeMap<K, BTreeSet<u64>>, key: &K, number: u64) {
+fn unindex<K: Hash + Eq>(index: &mut LookupMap<K, BTreeSet<u64>>, key: &K, number: u64) {
     if index.get_mut(key).expected().is_some_and(|numbers| numbers.remove(&number) && numbers.is_empty()) {
         index.remove(key);
     }

@@ -9,8 +9,9 @@
 //! back.
 
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::MessageId;
 use corriere_store::producers::{RecentProducers, Sequences};
 use hashlink::{DefaultHashBuilder};
@@ -32,7 +33,7 @@ pub(crate) struct DuplicateDetector {
     producers: RecentProducers<Sequences>,
     /// The sequence numbers of each producer's sends that are in doubt. A hash table of this size would stall the
     /// broker each time it grows.
-    in_doubt: BTreeMap<Arc<str>, BTreeSet<u64>>,
+    in_doubt: LookupMap<Arc<str>, BTreeSet<u64>>,
     /// The non-transacted messages that the store is currently writing. Each value lists the resends of that
     /// message that are waiting for the write to finish.
     storing: HashMap<MessageId, Vec<SendRequest>, DefaultHashBuilder>,

@@ -6,8 +6,8 @@
 //! internal queue exists only in the store, not in the state machine.
 
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use corriere_store::producers::{USER_ID, sender, split_user};
@@ -114,10 +114,10 @@ type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateIds {
-    accepted: BTreeMap<Scope, History>,
+    accepted: LookupMap<Scope, History>,
     /// Each claim has the id of its record, and its index in `by_transaction` if a transaction made it.
-    claims: BTreeMap<DuplicateKey, (Claim, Option<StoredId>, usize)>,
-    by_transaction: BTreeMap<TransactionKey, Vec<DuplicateKey>>,
+    claims: LookupMap<DuplicateKey, (Claim, Option<StoredId>, usize)>,
+    by_transaction: LookupMap<TransactionKey, Vec<DuplicateKey>>,
 }
 
 impl DuplicateIds {

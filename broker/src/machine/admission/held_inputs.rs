@@ -1,7 +1,6 @@
 //! Holds back the inputs that depend on the duplicate ids, while those are being loaded after a restart.
 
-use std::collections::BTreeSet;
-
+use corriere_core::collections::{LookupSet};
 use corriere_core::TransactionId;
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
 use corriere_core::provider::Command;
@@ -13,7 +12,7 @@ use crate::machine::io::{AdminRequest, Input};
 pub(crate) struct HeldInputs {
     inputs: Vec<Input>,
     /// The connections that have a held command. Their later commands must not overtake it.
-    connections: BTreeSet<ConnectionKey>,
+    connections: LookupSet<ConnectionKey>,
     /// Whether one of `connections` has ended. A new connection may reuse its ids, so it must wait until the
     /// machine has seen that end.
     has_ended_connection: bool,

@@ -7,6 +7,7 @@ mod credit;
 use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
@@ -29,14 +30,14 @@ pub(crate) struct Clients {
     /// Each listener has its own connection, so every delivery looks one up among possibly thousands.
     connections: LinkedHashMap<ConnectionKey, Connection>,
     sessions: BTreeMap<(ConnectionKey, SessionId), Session>,
-    producers: BTreeMap<ProducerKey, SessionId>,
+    producers: LookupMap<ProducerKey, SessionId>,
     consumers: LinkedHashMap<ConsumerKey, Consumer>,
-    browsers: BTreeMap<ConsumerKey, Browser>,
+    browsers: LookupMap<ConsumerKey, Browser>,
     /// The queue on which each browser was opened, so that a deleted queue finds its own.
     browsed: BTreeSet<(QueueKey, ConsumerKey)>,
     /// Requests whose replies are deferred until the available messages have been dispatched, keyed by
     /// consumer or browser. These are requests to subscribe, to change the prefetch or to drain credit.
-    awaiting_dispatch: BTreeMap<ConsumerKey, Vec<RequestId>>,
+    awaiting_dispatch: LookupMap<ConsumerKey, Vec<RequestId>>,
     /// The connections that have buffered deliveries to send at the end of the current state machine step.
     /// Each connection is appended when its first delivery is buffered.
     with_deliveries: Vec<ConnectionKey>,
@@ -63,7 +64,7 @@ struct Connection {
 #[derive(Debug, Default)]
 struct Session {
     _charge: Option<Charge>,
-    producers: BTreeMap<ProducerId, Option<Charge>>,
+    producers: LookupMap<ProducerId, Option<Charge>>,
     /// The ids of the session's consumers and browsers. A consumer and a browser never have the same id.
     consumers: BTreeSet<SubscriptionId>,
 }
@@ -240,7 +241,7 @@ impl Clients {
 
     /// Removes one of a session's producers.
     pub(crate) fn pop_producer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ProducerKey> {
-        let (producer, _) = self.sessions.get_mut(&(key, id))?.producers.pop_first()?;
+        let (producer, _) = self.sessions.get_mut(&(key, id))?.producers.pop()?;
         self.producers.remove(&(key, producer));
         Some((key, producer))
     }
@@ -258,7 +259,7 @@ impl Clients {
     /// must close.
     pub(crate) fn close_session(&mut self, key: ConnectionKey, id: SessionId) -> Vec<ConsumerKey> {
         let session = self.sessions.remove(&(key, id)).expected().unwrap_or_default();
-        for producer in session.producers.into_keys() {
+        for (producer, _) in session.producers {
             self.producers.remove(&(key, producer));
         }
         let consumers = session.consumers.into_iter().map(|consumer| (key, consumer));

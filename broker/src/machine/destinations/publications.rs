@@ -2,8 +2,9 @@
 //! its work budget.
 
 use std::ops::RangeInclusive;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_store::{EnqueueReason};
 
 use crate::machine::cache::RoutedMessage;
@@ -30,7 +31,7 @@ pub(crate) struct Publication {
 
 /// The unfinished publications of each topic, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Publications(BTreeMap<TopicKey, VecDeque<Publication>>);
+pub(crate) struct Publications(LookupMap<TopicKey, VecDeque<Publication>>);
 
 impl Publications {
     pub(crate) fn is_pending(&self, topic: TopicKey) -> bool {

@@ -2,8 +2,9 @@
 
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
@@ -44,7 +45,7 @@ pub(crate) struct Destinations {
     has_send_limits: bool,
     queues: LinkedHashMap<QueueKey, Queue>,
     /// The topics are boxed because the nodes of a map with ascending keys are half empty.
-    topics: BTreeMap<TopicKey, Box<Topic>>,
+    topics: LookupMap<TopicKey, Box<Topic>>,
     /// The queues that hold scheduled messages.
     job_queues: BTreeSet<QueueKey>,
     /// The distinct policies, which the destinations share. The configuration limits their number.
@@ -60,9 +61,9 @@ pub(crate) struct Destinations {
     /// Newly created queues that have yet to be matched against wildcard consumers.
     pub(super) new_queues: Vec<QueueKey>,
     /// The selectors of the selector-aware queues that have had a consumer.
-    pub(super) selections: BTreeMap<Destination, Selection>,
+    pub(super) selections: LookupMap<Destination, Selection>,
     /// The entries of `config.destinations` without wildcards.
-    declared: BTreeSet<Destination>,
+    declared: LookupSet<Destination>,
     last_key: u64,
     /// The destinations whose creation (`true`) or deletion (`false`) has yet to be published as an advisory.
     changes: VecDeque<(Destination, bool)>,
@@ -78,7 +79,7 @@ impl Destinations {
         for (index, rule) in config.forwards.iter().enumerate() {
             bindings.insert(rule.from.as_destination(), &Binding::Rule(index));
         }
-        let declared: BTreeSet<_> =
+        let declared: LookupSet<_> =
             config.destinations.iter().filter(|it| it.is_physical()).cloned().collect();
         let mut destinations = Self { config, has_send_limits, bindings, ..Self::default() };
         for destination in &declared {

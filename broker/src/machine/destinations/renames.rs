@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::Destination;
 use corriere_store::{RecoveredSubscription, StoreOperation, SubscriptionName};
 
@@ -60,7 +61,7 @@ impl Swap {
 #[derive(Debug, Default)]
 pub(super) struct Renames {
     stored: BTreeMap<SubscriptionName, SubscriptionName>,
-    public: BTreeMap<SubscriptionName, SubscriptionName>,
+    public: LookupMap<SubscriptionName, SubscriptionName>,
     next_number: u64,
     /// The public names of the swap that is waiting for the store.
     pending: Option<[SubscriptionName; 2]>,

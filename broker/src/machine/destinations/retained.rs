@@ -11,6 +11,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId, Timestamp, Value};
@@ -64,11 +65,11 @@ impl ReplayBatch {
 #[derive(Debug, Default)]
 pub(crate) struct RetainedMessages {
     /// The messages of all topics, keyed by a number that reflects the order of publication.
-    messages: BTreeMap<u64, (Destination, Arc<Message>)>,
+    messages: LookupMap<u64, (Destination, Arc<Message>)>,
     topics: BTreeMap<Arc<str>, (Destination, History)>,
     /// The flagged messages of each topic whose records were written with the messages themselves, and which have not
     /// been published yet. Oldest first.
-    early_writes: BTreeMap<Arc<str>, VecDeque<Option<MessageId>>>,
+    early_writes: LookupMap<Arc<str>, VecDeque<Option<MessageId>>>,
     /// The topics that have lost their flagged message, whose record has yet to be removed.
     dropped: Vec<Arc<str>>,
     last_number: u64,
@@ -77,7 +78,7 @@ pub(crate) struct RetainedMessages {
     recent_bytes: u64,
     /// The size of the flagged messages, in total and for each sender.
     flagged_bytes: u64,
-    user_bytes: BTreeMap<Box<str>, u64>,
+    user_bytes: LookupMap<Box<str>, u64>,
     /// The expirations and numbers of the flagged messages that have a time to live.
     expiring: BTreeSet<(Timestamp, u64)>,
     budget_bytes: u64,

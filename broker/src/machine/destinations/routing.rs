@@ -4,9 +4,10 @@
 //! it has subscriptions. This topic receives a copy of each matching message and has its own statistics and
 //! limits.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
+use corriere_core::collections::{LookupSet};
 use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Selector};
@@ -36,7 +37,7 @@ pub(crate) struct Routes {
     /// The index of a forwarding rule that was skipped because it has produced an invalid name.
     pub(crate) failed_rule: Option<usize>,
     /// The destinations that have been reached, so that each gets one copy however many routes lead to it.
-    visited: BTreeSet<Destination>,
+    visited: LookupSet<Destination>,
 }
 
 impl Destinations {

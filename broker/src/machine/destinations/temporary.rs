@@ -1,8 +1,7 @@
 //! Tracks which connection owns each temporary destination, and sends notifications when a temporary
 //! destination is created or deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::Destination;
 use corriere_core::provider::{Event, ProviderError};
 
@@ -11,9 +10,9 @@ use crate::machine::ids::{ConnectionKey, Target};
 
 #[derive(Debug, Default)]
 pub(crate) struct Temporaries {
-    by_name: BTreeMap<Destination, (ConnectionKey, Target)>,
-    by_owner: BTreeMap<ConnectionKey, BTreeSet<Destination>>,
-    watchers: BTreeSet<ConnectionKey>,
+    by_name: LookupMap<Destination, (ConnectionKey, Target)>,
+    by_owner: LookupMap<ConnectionKey, LookupSet<Destination>>,
+    watchers: LookupSet<ConnectionKey>,
 }
 
 impl Temporaries {
@@ -30,7 +29,7 @@ impl Temporaries {
     }
 
     pub(super) fn owned_by(&self, owner: ConnectionKey) -> impl Iterator<Item = &Destination> {
-        self.by_owner.get(&owner).into_iter().flatten()
+        self.by_owner.get(&owner).into_iter().flat_map(|owned| owned.iter())
     }
 
     pub(super) fn insert(&mut self, destination: &Destination, owner: ConnectionKey, target: Target) {
@@ -63,7 +62,7 @@ impl Temporaries {
 
     /// Unregisters a closed connection. Returns the temporary destinations that the connection owned, which
     /// the caller must delete.
-    pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> BTreeSet<Destination> {
+    pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> LookupSet<Destination> {
         self.watchers.remove(&connection);
         self.by_owner.remove(&connection).unwrap_or_default()
     }

@@ -4,8 +4,8 @@
 //! If a send races with a deletion, either the deletion is refused or the send recreates the destination.
 
 use std::time::Duration;
-use std::collections::{BTreeSet};
 
+use corriere_core::collections::{LookupSet};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Timestamp};
 use corriere_store::{StoreOperation, SubscriptionName};
@@ -126,7 +126,7 @@ impl Machine {
 
     pub(super) fn clean_up(&mut self) {
         let now = self.context.now();
-        let scheduled: BTreeSet<_> =
+        let scheduled: LookupSet<_> =
             self.schedules().iter().flat_map(|(target, _)| target.members()).collect();
         let idle: Vec<_> = self
             .destinations

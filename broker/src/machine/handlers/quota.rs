@@ -3,8 +3,9 @@
 //! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
 //! [`weight`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet};
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
@@ -47,7 +48,7 @@ impl Machine {
         connection: ConnectionKey,
         message: &Message,
     ) -> Result<(), ProviderError> {
-        let (config, mut queues) = (self.destinations.config(), BTreeSet::new());
+        let (config, mut queues) = (self.destinations.config(), LookupSet::new());
         let Some(destination) = &message.headers().destination else { return Ok(()) };
         if !config.forwards.iter().any(ForwardRule::is_mirror) {
             return Ok(());
@@ -75,8 +76,8 @@ impl Machine {
     }
 
     /// Returns the queues that other users' consumer groups need for the virtual topics among the `new` destinations.
-    fn sponsored_group_queues(&self, creator: &Account, new: &[Destination]) -> BTreeSet<Destination> {
-        let mut queues = BTreeSet::new();
+    fn sponsored_group_queues(&self, creator: &Account, new: &[Destination]) -> LookupSet<Destination> {
+        let mut queues = LookupSet::new();
         for topic in new {
             let groups = self.destinations.group_queues(topic);
             let mut sponsored = self.sponsored(creator, groups.iter().map(|(key, _)| *key).collect());
@@ -92,7 +93,7 @@ impl Machine {
 
     /// Returns those of the wildcard `consumers` of a new destination for which its `creator` pays.
     fn sponsored(&self, creator: &Account, mut consumers: BTreeSet<ConsumerKey>) -> BTreeSet<ConsumerKey> {
-        let mut counts = BTreeMap::new();
+        let mut counts = LookupMap::new();
         consumers.retain(|key| match self.clients.account(key.0) {
             Some(owner) if owner != creator => {
                 let count = counts.entry(owner.user()).or_insert(0_usize);

@@ -1,8 +1,8 @@
 //! Writes and recovers the records in `machine/records.rs`, and persists retained messages with them.
 
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, Message};
 use corriere_store::{RemoveReason, StoreError, StoreOperation, StoredId};
@@ -138,7 +138,7 @@ impl Machine {
             return;
         }
         let Some(loading) = self.records.end_loading().expected() else { return };
-        let latest: BTreeMap<_, _> = loading.records.iter().map(|it| (it.key.clone(), it.stored)).collect();
+        let latest: LookupMap<_, _> = loading.records.iter().map(|it| (it.key.clone(), it.stored)).collect();
         for record in loading.records {
             if latest.get(&record.key) == Some(&record.stored) {
                 self.recover_record(&record);

@@ -5,8 +5,8 @@
 //! awaiting redelivery to a specific consumer become available to any consumer.
 
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::{Destination, Selector, Timestamp, TransactionId};
 use corriere_store::producers::split_user;
 use corriere_store::{DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId};
@@ -25,7 +25,7 @@ use crate::machine::transactions::{TransactedAck, Work};
 
 /// The queue entries of messages acknowledged in prepared XA transactions, keyed by stored id. A value is
 /// `None` until recovery has rebuilt the message's queue.
-type PreparedAcks = BTreeMap<StoredId, Option<EntryKey>>;
+type PreparedAcks = LookupMap<StoredId, Option<EntryKey>>;
 
 impl Machine {
     /// Creates a state machine from a store's recovered state.

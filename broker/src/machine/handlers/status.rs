@@ -4,9 +4,9 @@
 //! destinations and clients, and must never depend on the length of a backlog. The destinations are
 //! described one at a time, so that the caller can release the lock in between.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::{Destination, Timestamp};
 
 use crate::admin::status::{
@@ -22,9 +22,9 @@ use crate::machine::state::Machine;
 /// What the blocked sends and the transactions hold up. It is collected once for all destinations.
 #[derive(Debug)]
 pub(crate) struct Holds {
-    blocked_sends: BTreeMap<Destination, usize>,
+    blocked_sends: LookupMap<Destination, usize>,
     /// Queues with messages in a transaction, each with whether that transaction is prepared.
-    transacted: BTreeSet<(QueueKey, bool)>,
+    transacted: LookupSet<(QueueKey, bool)>,
 }
 
 impl Machine {
@@ -43,7 +43,7 @@ impl Machine {
     }
 
     pub(crate) fn holds(&self) -> Holds {
-        let mut blocked = BTreeMap::new();
+        let mut blocked = LookupMap::new();
         for (address, count) in self.admission.blocked_counts() {
             for recipient in self.destinations.recipients(address) {
                 *blocked.entry(recipient).or_default() += count;

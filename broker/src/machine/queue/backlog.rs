@@ -7,8 +7,9 @@
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::Priority;
 use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
@@ -69,7 +70,7 @@ pub(crate) struct Backlog {
     evictable: Option<BTreeSet<Position>>,
     /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved past them.
     requeued: Vec<Position>,
-    reserved: BTreeMap<Position, ConsumerKey>,
+    reserved: LookupMap<Position, ConsumerKey>,
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
     /// which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
@@ -81,7 +82,7 @@ pub(crate) struct Backlog {
     /// messages may already have left the queue.
     dead_letter_loads: VecDeque<Position>,
     /// The failure cause of each message that is waiting to be dead-lettered. Expired messages have no entry.
-    dead_letter_causes: BTreeMap<Position, Cause>,
+    dead_letter_causes: LookupMap<Position, Cause>,
     in_flight: u64,
     awaiting_dead_letter: u64,
     quarantined: u64,

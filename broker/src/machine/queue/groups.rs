@@ -4,9 +4,9 @@
 //! any of its messages is awaiting redelivery. Together, these rules ensure that a group's messages are
 //! processed by one consumer at a time, in queue order.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::message::{GROUP_FIRST, GROUP_SEQUENCE};
 use corriere_core::{Message, Value};
 
@@ -81,7 +81,7 @@ impl Group {
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
-    groups: BTreeMap<GroupKey, Group>,
+    groups: LookupMap<GroupKey, Group>,
     dispatch_count: u64,
     /// The number of message groups that remained after the last eviction of idle groups. Determines when the
     /// next eviction runs.

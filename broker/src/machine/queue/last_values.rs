@@ -4,9 +4,10 @@
 //! The store does not index these keys, so the key of a recovered or paged-out message is unknown until its
 //! body is loaded. The queue does not dispatch while any key is unknown.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::collections::{BTreeSet};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::Message;
 
 use crate::machine::ids::Position;
@@ -14,10 +15,10 @@ use crate::machine::ids::Position;
 #[derive(Debug, Default)]
 pub(crate) struct LastValues {
     property: String,
-    newest: BTreeMap<Arc<str>, Position>,
+    newest: LookupMap<Arc<str>, Position>,
     /// The last-value key of each message that has such a key, by queue position. Includes superseded
     /// messages that are still in flight.
-    keys: BTreeMap<Position, Arc<str>>,
+    keys: LookupMap<Position, Arc<str>>,
     /// The messages whose last-value key is unknown until their body is loaded.
     unknown: BTreeSet<Position>,
     /// The messages that were superseded since the last dispatch pass.

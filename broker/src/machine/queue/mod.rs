@@ -17,8 +17,8 @@ mod pages;
 mod policy;
 
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
+use corriere_core::collections::{LookupMap};
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
@@ -85,7 +85,7 @@ pub(crate) struct Queue {
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
     /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
-    store_charges: BTreeMap<Position, Arc<Charge>>,
+    store_charges: LookupMap<Position, Arc<Charge>>,
     /// The sum of `store_charges`.
     charged_bytes: u64,
     usage: Usage,
@@ -131,7 +131,7 @@ impl Queue {
             backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest)
                 .with_last_value_key(last_value_key),
             kind,
-            store_charges: BTreeMap::new(),
+            store_charges: LookupMap::new(),
             charged_bytes: 0,
             usage: Usage::default(),
             is_closed: false,
@@ -515,7 +515,7 @@ impl Queue {
             self.charged_bytes -= charge.amount();
             if self.store_charges.is_empty() {
                 // An emptied map keeps its last node.
-                self.store_charges = BTreeMap::new();
+                self.store_charges = LookupMap::new();
             }
         }
         self.shrink_if_empty();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
 use parking_lot::Mutex;
+use futures_core::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::registrar::Launcher;
@@ -305,7 +306,7 @@ impl ApplicationBuilder {
     /// Fails if the configuration is invalid, the broker cannot start, a bean constructor fails, or the
     /// embedded broker rejects a listener. If several constructors fail, the error lists every failure.
     pub async fn start(self) -> Result<Application, Error> {
-        self.launch(CancellationToken::new()).await
+        self.launch_boxed(CancellationToken::new()).await
     }
 
     /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
@@ -331,9 +332,15 @@ impl ApplicationBuilder {
                 tracing::info!("received {signal}; stopping the standby broker");
                 return Ok(None);
             }
-            started = Box::pin(self.launch(standby_entered.clone())) => started?,
+            started = self.launch_boxed(standby_entered.clone()) => started?,
         };
         Ok(Some(Application { signals, ..app }))
+    }
+
+    /// The body of an `async fn` is compiled by each crate that awaits it. Boxing compiles the startup code once,
+    /// here, instead of in every application and test.
+    fn launch_boxed(self, standby_entered: CancellationToken) -> BoxFuture<'static, Result<Application, Error>> {
+        Box::pin(self.launch(standby_entered))
     }
 
     async fn launch(mut self, standby_entered: CancellationToken) -> Result<Application, Error> {

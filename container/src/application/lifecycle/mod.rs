@@ -13,6 +13,7 @@ use std::time::Duration;
 
 pub use builder::ApplicationBuilder;
 use corriere_templates::JmsTemplate;
+use futures_core::future::BoxFuture;
 
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
@@ -274,10 +275,10 @@ impl Application {
         }
         if self.containers().iter().any(ListenerContainer::is_current) {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
-            tokio::spawn(self.finish_stop());
+            tokio::spawn(self.finish_stop_boxed());
             return StopReport { deferred: true, abandoned: Vec::new() };
         }
-        self.finish_stop().await
+        self.finish_stop_boxed().await
     }
 
     /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
@@ -292,6 +293,11 @@ impl Application {
     /// Returns whether the process only serves remote clients, in which case its log mentions no application.
     fn is_standalone_broker(&self) -> bool {
         self.listeners.is_empty() && !self.listen_urls().is_empty()
+    }
+
+    /// Boxing compiles the shutdown code here, instead of in every crate that awaits it.
+    fn finish_stop_boxed(self) -> BoxFuture<'static, StopReport> {
+        Box::pin(self.finish_stop())
     }
 
     async fn finish_stop(self) -> StopReport {

@@ -16,12 +16,16 @@ mod subscribe;
 mod transaction;
 mod xa;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use std::collections::{BTreeMap};
+
+use crate::collections::{LookupMap};
 
 pub(super) use self::pipeline::HeldSends;
+use parking_lot::Mutex;
+
 use self::pipeline::{PipelineSignal, PipelineState};
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
@@ -35,7 +39,6 @@ use crate::error::Error;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt};
-use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
 pub use capture::SendCapture;
@@ -91,13 +94,13 @@ struct SessionState {
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
     rollback_only: Option<String>,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
-    xa_branches: Option<BTreeMap<Xid, Vec<transaction::Range>>>,
+    xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
     /// Subscriptions that have unsettled deliveries.
     unsettled: SmallSet<SubscriptionId>,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
-    async_producers: BTreeMap<Destination, AsyncProducer>,
+    async_producers: LookupMap<Destination, AsyncProducer>,
     /// The buffered sends, while a [`SendCapture`] exists.
     captured: Option<Vec<Arc<Message>>>,
     pipeline: PipelineState,

@@ -1,6 +1,5 @@
 //! Sessions that take part in distributed (XA) transactions.
 
-use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -10,6 +9,7 @@ use crate::error::Error;
 use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
 use crate::xa::Vote;
+use crate::collections::{LookupMap};
 
 /// A session whose transactions are controlled by a transaction manager. It combines Java's `XASession` and
 /// `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.
@@ -49,7 +49,7 @@ impl Deref for XaSession {
 
 impl XaSession {
     pub(super) fn new(session: Session) -> Self {
-        session.inner.state.lock().xa_branches = Some(BTreeMap::new());
+        session.inner.state.lock().xa_branches = Some(LookupMap::new());
         Self(session)
     }
 

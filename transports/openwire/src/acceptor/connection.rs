@@ -1,9 +1,10 @@
 //! State and event loop of one client connection.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::collections::{HashMap};
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{
     AcceptorCommand, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
 };
@@ -76,9 +77,9 @@ pub(super) struct Connection {
     pub(super) client_id: Option<Arc<str>>,
     /// Whether the connection is closed at the protocol level. The socket may still be open.
     pub(super) is_closed: bool,
-    pub(super) sessions: BTreeMap<i64, SessionId>,
+    pub(super) sessions: LookupMap<i64, SessionId>,
     /// The open producers, keyed by the client's session number and producer number.
-    pub(super) producers: BTreeMap<(i64, i64), Producer>,
+    pub(super) producers: LookupMap<(i64, i64), Producer>,
     /// Maps the client's `(session number, consumer number)` to a subscription id. If the provider closes a
     /// consumer, the entry remains until the client closes or reopens that consumer. Per-consumer state is in
     /// [`Deliveries`].
@@ -105,7 +106,7 @@ pub(super) struct Connection {
     /// The number of unacknowledged messages that were returned to the provider when the connection closed.
     pub(super) returned: u64,
     /// The command types for which a rejection has been logged, so that each type causes at most one warning.
-    pub(super) logged_rejections: BTreeSet<&'static str>,
+    pub(super) logged_rejections: LookupSet<&'static str>,
     last_number: u64,
 }
 
@@ -150,8 +151,8 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         upstream: None,
         client_id: None,
         is_closed: false,
-        sessions: BTreeMap::new(),
-        producers: BTreeMap::new(),
+        sessions: LookupMap::new(),
+        producers: LookupMap::new(),
         consumers: HashMap::new(),
         transactions: Transactions::default(),
         cluster_updates,
@@ -166,7 +167,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         is_output_closed: false,
         lost_sends: LostSends::default(),
         returned: 0,
-        logged_rejections: BTreeSet::new(),
+        logged_rejections: LookupSet::new(),
         is_failover_reconnect: false,
         last_number: 0,
     };

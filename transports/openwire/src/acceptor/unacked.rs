@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
+use corriere_core::collections::reduced_capacity;
 
 use crate::codec::structures as wire;
-use crate::number_map::{NumberMap, reduced_capacity};
+use crate::number_map::NumberMap;
 
 /// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
 /// last reached the application.

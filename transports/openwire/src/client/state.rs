@@ -1,9 +1,10 @@
 //! The state of a client connection, which is guarded by a single lock.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::TransactionId;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
@@ -75,8 +76,8 @@ pub(super) struct State {
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
     pending: HashMap<i32, PendingRequest>,
-    pub(super) sessions: BTreeSet<SessionId>,
-    pub(super) producers: BTreeMap<ProducerId, Producer>,
+    pub(super) sessions: LookupSet<SessionId>,
+    pub(super) producers: LookupMap<ProducerId, Producer>,
     pub(super) subscriptions: BTreeMap<SubscriptionId, Subscription>,
     /// The deliveries acknowledged in each open transaction.
     pub(super) transactions: HashMap<TransactionId, Vec<TransactedAcks>>,
@@ -175,8 +176,8 @@ impl State {
             outbox,
             last_command_id,
             pending: HashMap::new(),
-            sessions: BTreeSet::new(),
-            producers: BTreeMap::new(),
+            sessions: LookupSet::new(),
+            producers: LookupMap::new(),
             subscriptions: BTreeMap::new(),
             transactions: HashMap::new(),
             timers: BTreeSet::new(),
