@@ -1,6 +1,6 @@
 //! The configured routing: forwarding rules, virtual topics and declared destinations.
 
-use corriere_core::collections::{LookupSet};
+use corriere_core::collections::LookupSet;
 use corriere_core::virtual_topics::{consumer_queues, most_specific, topic_of};
 use corriere_core::{Destination, DestinationPattern, Selector};
 

@@ -1,4 +1,4 @@
-//! Tests of the framework: listener containers, templates, the outbox, the admin API and the guide's snippets.
+//! Tests of the framework: listener containers and templates. `optional.rs` has the optional features.
 //!
 //! Every `#[jms_listener]` in this binary is registered in one list, so an application must select its listeners with
 //! `listeners(…)`. The directories `application` and `config` are separate binaries, because their tests depend on
@@ -6,10 +6,5 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
-mod admin;
-mod docs;
 mod listeners;
-mod outbox;
-mod responders;
-mod sagas;
 mod templates;

@@ -1,13 +1,16 @@
 //! Fixtures and the reference model shared by the integration tests.
 
+#[cfg(feature = "extended")]
 pub mod admin_client;
 pub mod application_helpers;
 pub mod broker_helpers;
+#[cfg(feature = "extended")]
 pub mod certificates;
 pub mod client_helpers;
 #[cfg(unix)]
 pub mod databases;
 pub mod fault_proxy;
+#[cfg(feature = "extended")]
 pub mod http_client;
 pub mod interceptor;
 pub mod isolated_runtime;

@@ -1,26 +1,30 @@
-//! `cargo xtask test` and `cargo xtask lint`: the checks that need only the Rust toolchain.
+//! `cargo xtask test`, `test-extended` and `lint`: the checks that need only the Rust toolchain.
 
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 
+use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{dependencies, soak, source};
+use crate::{dependencies, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct TestOptions {
-    /// Skip the slow test binaries, loom and the doctests, and run fewer cases in randomised tests.
-    #[arg(long)]
-    quick: bool,
+    /// Run only the tests whose names contain one of these strings.
+    filters: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExtendedOptions {
     /// Stages to run. Default: all.
     stages: Vec<Stage>,
 }
 
-/// A stage of `cargo xtask test`. Variants are listed in execution order.
+/// A stage of `cargo xtask test-extended`. Variants are listed in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Stage {
-    /// Run the unit tests, integration tests and examples.
+    /// Run the unit and integration tests of the extended tier.
     Tests,
     /// Use loom to check the broker's effect queue and the journal's write queue for concurrency bugs.
     Loom,
@@ -48,20 +52,20 @@ enum Lint {
     Unsafe,
     /// Check that the `corriere` crate does not exceed its maximum number of dependencies.
     CrateBudget,
+    /// Check that both tiers of tests can use the same build of their common dependencies.
+    SharedBuild,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
     /// Check that the API documentation builds without warnings.
     Docs,
 }
 
-impl TestOptions {
-    fn selected(&self) -> Vec<Stage> {
-        if self.quick && self.stages.is_empty() { vec![Stage::Tests] } else { select(&self.stages) }
-    }
+pub(crate) fn test(workspace: &Workspace, options: &TestOptions) -> Result<()> {
+    run_tests(Tier::Basic.cargo_test(workspace).arg("--").args(&options.filters))
 }
 
-pub(crate) fn test(workspace: &Workspace, options: &TestOptions) -> Result<()> {
-    run_each(options.selected(), |stage| run_stage(workspace, stage, options.quick))
+pub(crate) fn test_extended(workspace: &Workspace, options: &ExtendedOptions) -> Result<()> {
+    run_each(select(&options.stages), |stage| run_stage(workspace, stage))
 }
 
 pub(crate) fn lint(workspace: &Workspace, options: &LintOptions) -> Result<()> {
@@ -94,16 +98,9 @@ fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Resu
     result
 }
 
-fn run_stage(workspace: &Workspace, stage: Stage, quick: bool) -> Result<()> {
+fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
     match stage {
-        Stage::Tests if quick => {
-            let slow = workspace.test_group("slow")?.concat();
-            let fast = workspace.test_flags().filter(|flag| !slow.contains(flag));
-            run_tests(
-                workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16"),
-            )?;
-        }
-        Stage::Tests => run_tests(workspace.cargo_test().arg("--tests"))?,
+        Stage::Tests => run_tests(Tier::Extended.cargo_test(workspace))?,
         Stage::Loom => {
             workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
         }
@@ -122,22 +119,15 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         }
         Lint::Unsafe => source::check_unsafe(workspace)?,
         Lint::CrateBudget => dependencies::check_budget(workspace)?,
+        Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
             workspace
                 .cargo(
                     "clippy --workspace --all-targets --features corriere-examples/protocols -- -D warnings",
                 )
                 .run()?;
-            for features in [
-                "",
-                "--features embedded",
-                "--features openwire",
-                "--features embedded,oidc",
-                "--features embedded,ldap",
-            ] {
-                let args = format!("clippy -p corriere --no-default-features {features} -- -D warnings");
-                workspace.cargo(&args).run()?;
-            }
+            // The workspace has all features. These two builds have each of the main ones without the others.
+            check_feature_sets(workspace, &["embedded", "openwire,postgres"])?;
         }
         Lint::Docs => {
             workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
@@ -146,21 +136,24 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
     Ok(())
 }
 
+/// Runs Clippy on the `corriere` crate with each of the comma-separated sets of features, and no others.
+pub(crate) fn check_feature_sets(workspace: &Workspace, sets: &[&str]) -> Result<()> {
+    for set in sets {
+        workspace
+            .cargo(&format!("clippy -p corriere --no-default-features --features={set} -- -D warnings"))
+            .run()?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::Lint::{Clippy, Fmt};
-    use super::Stage::{Doctests, Tests};
     use super::*;
 
     #[test]
     fn selected_checks_are_deduplicated_and_run_in_declaration_order() {
         assert_eq!(select::<Lint>(&[]), Lint::value_variants());
         assert_eq!(select(&[Clippy, Fmt, Clippy]), [Fmt, Clippy]);
-    }
-
-    #[test]
-    fn quick_mode_skips_the_doctests_unless_they_are_requested() {
-        assert_eq!(TestOptions { quick: true, stages: Vec::new() }.selected(), [Tests]);
-        assert_eq!(TestOptions { quick: true, stages: vec![Doctests] }.selected(), [Doctests]);
     }
 }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use xshell::{Shell, cmd};
 
 use crate::programs::{install_from_conda_forge, succeeds};
+use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
 use crate::{book, deny, dist, soak};
 
@@ -80,6 +81,9 @@ const NODE_DIRECTORY: &str = "tests/interop/node";
 const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
+/// The variable that names the directory of the Northwind orders, which are not part of this repository.
+const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
+
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     deny::run(workspace)?;
@@ -90,8 +94,16 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
-    let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
-    run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
+    for tier in Tier::ALL {
+        let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
+        if shell.var_os(ORDERS_VARIABLE).is_none() {
+            eprintln!(
+                "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"
+            );
+            ignored = ignored.args(["--skip", "northwind"]);
+        }
+        run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
+    }
     dist::test(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))

@@ -9,6 +9,7 @@ mod interop;
 mod programs;
 mod soak;
 mod source;
+mod tiers;
 mod workspace;
 
 use std::process::ExitCode;
@@ -22,8 +23,11 @@ use crate::workspace::Workspace;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Task {
-    /// Run the tests and doctests that require only the Rust toolchain.
+    /// Test the framework, the broker, the journal and the examples. Needs only Rust.
     Test(checks::TestOptions),
+    /// Test the optional features, the server and the macros' diagnostics, and run the stress tests, loom and the
+    /// doctests. Needs Rust and a C compiler.
+    TestExtended(checks::ExtendedOptions),
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),
     /// Install Java, ActiveMQ, Spring and an SMTP server, then run the tests that need them.
@@ -57,6 +61,7 @@ fn run(task: Task) -> Result<()> {
     let workspace = Workspace::load()?;
     match task {
         Task::Test(options) => checks::test(&workspace, &options),
+        Task::TestExtended(options) => checks::test_extended(&workspace, &options),
         Task::Lint(options) => checks::lint(&workspace, &options),
         Task::Interop => interop::run(&workspace),
         Task::Deny => deny::run(&workspace),

@@ -6,8 +6,8 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::interop;
 use crate::workspace::Workspace;
+use crate::{checks, interop};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
@@ -56,6 +56,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if cluster_faults > 0 {
         interop::install_java_client(&workspace.shell)?;
     }
+    checks::check_feature_sets(workspace, &["", "embedded,oidc", "embedded,ldap"])?;
+    workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();

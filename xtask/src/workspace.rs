@@ -49,12 +49,6 @@ impl Workspace {
         self.cargo("test --workspace --no-fail-fast")
     }
 
-    /// Returns a `--test=NAME` flag for every integration test binary.
-    pub(crate) fn test_flags(&self) -> impl Iterator<Item = String> {
-        let targets = self.metadata.packages.iter().flat_map(test_targets);
-        targets.map(|target| format!("--test={}", target.name))
-    }
-
     /// Returns the `cargo test` arguments for each entry that a `Cargo.toml` lists under
     /// `package.metadata.xtask.<group>`: a `--test=NAME` flag, and a filter if the entry is `NAME/MODULE`.
     pub(crate) fn test_group(&self, group: &str) -> Result<Vec<Vec<String>>> {
@@ -156,11 +150,11 @@ mod tests {
     #[test]
     fn unknown_binary_in_a_test_group_is_rejected() {
         let mut workspace = Workspace::load().unwrap();
-        for group in ["slow", "randomized", "timing", "chaos"] {
+        for group in ["randomized", "timing", "chaos"] {
             workspace.test_group(group).unwrap();
         }
-        workspace.metadata.packages[0].metadata["xtask"]["slow"] = vec!["typo"].into();
-        let error = workspace.test_group("slow").unwrap_err().to_string();
+        workspace.metadata.packages[0].metadata["xtask"]["chaos"] = vec!["typo"].into();
+        let error = workspace.test_group("chaos").unwrap_err().to_string();
         assert!(error.contains("unknown test binary `typo`"), "{error}");
     }
 

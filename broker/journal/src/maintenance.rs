@@ -8,9 +8,9 @@
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
 
-use corriere_core::collections::{LookupMap};
-use parking_lot::Mutex;
+use corriere_core::collections::LookupMap;
 use corriere_store::{Completion, StoreError};
+use parking_lot::Mutex;
 
 use super::format::lsn::Lsn;
 use super::format::page::{MAX_ROW_BYTES, MAX_SPAN};
@@ -138,7 +138,8 @@ impl Maintenance {
         // The active segment can still grow, which would invalidate its measurement.
         segments.pop();
         let estimates = self.index.lock_purged().index.live_bytes();
-        let mut live: LookupMap<_, _> = estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
+        let mut live: LookupMap<_, _> =
+            estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
         let (mut measurements, mut budget) = (self.measurements.lock(), MAX_MEASUREMENTS);
         measurements.retain(|base, _| estimates.contains_key(base));
         for segment in segments {

@@ -1,10 +1,10 @@
 //! Admin operations on a queue of the embedded broker.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{HashSet};
 
-use corriere_core::collections::{LookupSet};
+use corriere_core::collections::LookupSet;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};

@@ -4,13 +4,13 @@
 //! flow control. If there are no subscribers, the broker builds no advisories and only tracks which consumers
 //! and producers are open.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::advisory::{
     self, Advisory, AdvisoryTopic, CONNECTION_TOPIC, ConsumerDetails, TOPIC_PREFIX, is_advisory_topic,
 };
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{
     Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Selector, SessionId, Timestamp,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 
 use super::errors::Expected;
 

@@ -18,10 +18,10 @@
 //! delivery count therefore starts to rise first. If that message is causing the crashes, it reaches the
 //! redelivery limit before the older message does.
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::TransactionId;
+use corriere_core::collections::LookupMap;
 use corriere_store::{Attempt, AttemptSlot};
 
 use super::clients::{Consumer, Unacked};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use corriere_core::collections::{LookupSet};
 use corriere_core::Timestamp;
+use corriere_core::collections::LookupSet;
 
 use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
 

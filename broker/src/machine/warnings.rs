@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_core::collections::{LookupSet};
+use corriere_core::collections::LookupSet;
 use corriere_core::{Destination, Timestamp};
 
 const INTERVAL: Duration = Duration::from_secs(60);

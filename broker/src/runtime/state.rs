@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::Timestamp;
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
-use hashlink::{LinkedHashMap};
 use corriere_store::{StoreError, WriteBatch};
+use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};

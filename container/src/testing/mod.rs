@@ -18,8 +18,8 @@ mod stats;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use corriere_store::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
+use corriere_store::fs::SimFileSystem;
 use tempfile::TempDir;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;

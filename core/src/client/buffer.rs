@@ -3,18 +3,18 @@
 //! The session lock must be taken before a buffer lock. The sink never takes a session lock. No lock is held
 //! across an await.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::collections::{VecDeque};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::exception_listener::ExceptionListener;
 use super::slow_consumer::{SlowConsumer, SlowConsumerNotifier};
+use crate::collections::LookupMap;
 use crate::id::SubscriptionId;
 use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
-use crate::collections::{LookupMap};
 
 /// Routes a connection's deliveries and events to its consumers.
 ///

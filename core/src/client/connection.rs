@@ -10,13 +10,13 @@ use tokio::runtime::Handle;
 
 use super::buffer::Sink;
 use super::{ConnectionFactory, SlowConsumer};
+use crate::collections::LookupMap;
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
     Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
 };
 use crate::time::Clock;
-use crate::collections::{LookupMap};
 
 /// A connection to a broker. Consumers receive nothing until [`Connection::start`] is called.
 ///

@@ -3,10 +3,10 @@
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Message, MessageError, MessageId, Schedule, Value};
+use corriere_store::encode_message;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;
-use corriere_store::{encode_message};
 
 use super::driver::Driver;
 use super::keys::{self, MESSAGE_KEY};

@@ -7,8 +7,8 @@ use corriere_core::id::ConnectionId;
 use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID};
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, PERIOD, REPEAT};
 use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, Value};
+use corriere_store::decode_message;
 use sqlx::{Any, AnyConnection, Row};
-use corriere_store::{decode_message};
 
 use super::record::{Event, EventKind, Record, Status};
 use super::tables::{

@@ -2,6 +2,7 @@
 
 use corriere_admin::model::ErrorResponse;
 use corriere_tests::admin_client::admin_application;
+use corriere_tests::application_helpers::application_builder;
 
 use crate::admin::start;
 
@@ -84,4 +85,15 @@ async fn startup_fails_if_the_admin_port_is_in_use() {
     let error = with_address(&app.admin_url().unwrap()).await.unwrap_err().to_string();
     assert!(error.contains("broker.admin") && error.contains("in use"), "{error}");
     assert_eq!(with_address("off").await.unwrap().admin_url(), None);
+}
+
+#[tokio::test]
+async fn invalid_or_occupied_management_address_fails_startup() {
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = occupied.local_addr().unwrap().to_string();
+    for (address, expected) in [("9464", "an IP address and a port"), (&*address, "cannot bind")] {
+        let builder = application_builder("").set("management.listen", address);
+        let error = builder.start().await.unwrap_err().to_string();
+        assert!(error.contains("management.listen") && error.contains(expected), "{error}");
+    }
 }

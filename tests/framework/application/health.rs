@@ -1,4 +1,4 @@
-//! Tests health checks, the configuration of the management endpoint, and `Application::run_with`.
+//! Tests health checks and `Application::run_with`.
 
 use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
@@ -8,7 +8,7 @@ use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Notify;
 
-use crate::{application, startup_errors};
+use crate::application;
 
 /// Polls until the health checks report the given `liveness` and `readiness` statuses. Returns the readiness
 /// report.
@@ -107,16 +107,6 @@ async fn readiness_check_times_out_if_the_broker_does_not_respond() {
     assert!(
         report.components["connection_factories.main"].detail.as_ref().unwrap().contains("health_timeout")
     );
-}
-
-#[tokio::test]
-async fn invalid_or_occupied_management_address_fails_startup() {
-    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = occupied.local_addr().unwrap().to_string();
-    for (address, expected) in [("9464", "an IP address and a port"), (&*address, "cannot bind")] {
-        let errors = startup_errors(application("").listeners([]).set("management.listen", address)).await;
-        assert!(errors[0].contains("management.listen") && errors[0].contains(expected), "{errors:?}");
-    }
 }
 
 #[tokio::test]

@@ -1,23 +1,20 @@
-//! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes.
+//! End-to-end tests of the examples that need the server or optional features.
 
 mod collector;
-mod dead_letters;
 mod distributed;
+#[allow(dead_code, reason = "shared with the `examples` binary")]
+#[path = "../../examples/expected.rs"]
 mod expected;
-mod mail_server;
+#[allow(dead_code, reason = "shared with the `examples` binary")]
+#[path = "../../examples/program.rs"]
 pub(crate) mod program;
 
 mod checkout;
-mod failures;
-mod mails;
 mod network;
-mod poison_message;
 mod rabbitmq;
 mod replication;
-mod resume;
-mod small_examples;
-mod smtp;
-mod spring_samples;
 mod standby;
-mod summary;
 mod web_shop;
+
+/// The arguments of `cargo build` that select the programs that these tests run.
+const PROGRAMS: &[&str] = &["--example=order_pipeline", "--bin=checkout", "--bin=web_shop", "--bin=corriere"];

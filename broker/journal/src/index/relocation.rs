@@ -2,7 +2,7 @@
 //! those records are copied.
 
 use corriere_core::collections::{LookupMap, LookupSet};
-use corriere_store::{StoreError};
+use corriere_store::StoreError;
 
 use super::Index;
 use crate::format::change::AppendMeta;

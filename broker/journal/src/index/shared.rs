@@ -7,10 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::Message;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use corriere_core::collections::LookupMap;
 use corriere_store::{LoadCallback, ScanCallback, ScanRange, StoreError, StoredId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::reader::{Decoded, Span, decode};
 use super::{Index, Reference, SizeEstimate};

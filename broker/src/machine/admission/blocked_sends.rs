@@ -1,10 +1,10 @@
 //! A wait queue for sends that are blocked by flow control.
 
-use std::sync::Arc;
-use std::hash::Hash;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
+use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Message, ProducerId, Timestamp};
 
@@ -114,9 +114,11 @@ impl BlockedSends {
         let (blocked, _) = self.sends.remove(&number)?;
         unindex(&mut self.by_destination, &blocked.demand.destination, number);
         if let Some(numbers) = self.by_producer.get_mut(&producer).expected() {
-numbers.remove(&number);
-if numbers.is_empty() { self.by_producer.remove(&producer); }
-}
+            numbers.remove(&number);
+            if numbers.is_empty() {
+                self.by_producer.remove(&producer);
+            }
+        }
         self.enter_lane(producer);
         Some(blocked)
     }

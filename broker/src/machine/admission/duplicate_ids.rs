@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use corriere_store::producers::{USER_ID, sender, split_user};
-use hashlink::{LinkedHashMap};
 use corriere_store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
+use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;
 use crate::internal::{self, DUPLICATE_ID_QUEUE};

@@ -1,7 +1,7 @@
 //! Holds back the inputs that depend on the duplicate ids, while those are being loaded after a restart.
 
-use corriere_core::collections::{LookupSet};
 use corriere_core::TransactionId;
+use corriere_core::collections::LookupSet;
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
 use corriere_core::provider::Command;
 

@@ -1,11 +1,11 @@
 //! The topic messages that have not been offered to all non-durable subscriptions yet, because a step ran out of
 //! its work budget.
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
-use std::collections::{VecDeque};
 
-use corriere_core::collections::{LookupMap};
-use corriere_store::{EnqueueReason};
+use corriere_core::collections::LookupMap;
+use corriere_store::EnqueueReason;
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};

@@ -5,11 +5,11 @@
 //! for a new subscription. The store records each swap as a placeholder subscription. One small write therefore
 //! renames a subscription atomically in every kind of store.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::Destination;
+use corriere_core::collections::LookupMap;
 use corriere_store::{RecoveredSubscription, StoreOperation, SubscriptionName};
 
 /// The topic of the placeholder subscriptions, which receive no messages.

@@ -4,10 +4,10 @@
 //! it has subscriptions. This topic receives a copy of each matching message and has its own statistics and
 //! limits.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
-use corriere_core::collections::{LookupSet};
+use corriere_core::collections::LookupSet;
 use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Selector};

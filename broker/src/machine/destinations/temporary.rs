@@ -1,8 +1,8 @@
 //! Tracks which connection owns each temporary destination, and sends notifications when a temporary
 //! destination is created or deleted.
 
-use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::Destination;
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{Event, ProviderError};
 
 use crate::machine::errors::missing_temporary;

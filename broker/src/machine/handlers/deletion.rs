@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use corriere_core::collections::{LookupSet};
+use corriere_core::collections::LookupSet;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Timestamp};
 use corriere_store::{StoreOperation, SubscriptionName};

@@ -3,13 +3,13 @@
 //! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
 //! [`weight`].
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;

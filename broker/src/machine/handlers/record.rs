@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, Message};
 use corriere_store::{RemoveReason, StoreError, StoreOperation, StoredId};

@@ -6,10 +6,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::{Destination, Selector, Timestamp, TransactionId};
 use corriere_store::producers::split_user;
-use corriere_store::{DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId};
+use corriere_store::{
+    DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
+    StoredId,
+};
 
 use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;

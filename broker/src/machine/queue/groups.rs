@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::message::{GROUP_FIRST, GROUP_SEQUENCE};
 use corriere_core::{Message, Value};
 

@@ -4,11 +4,11 @@
 //! The store does not index these keys, so the key of a recovered or paged-out message is unknown until its
 //! body is loaded. The queue does not dispatch while any key is unknown.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
-use corriere_core::collections::{LookupMap};
 use corriere_core::Message;
+use corriere_core::collections::LookupMap;
 
 use crate::machine::ids::Position;
 

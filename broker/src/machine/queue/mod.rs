@@ -18,7 +18,7 @@ mod policy;
 
 use std::sync::Arc;
 
-use corriere_core::collections::{LookupMap};
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
@@ -34,7 +34,10 @@ pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
-use corriere_store::{Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason, ScanRange, SubscriptionName};
+use corriere_store::{
+    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
+    ScanRange, SubscriptionName,
+};
 
 use super::budget::WorkBudget;
 use super::cache::MessageRef;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
-use parking_lot::Mutex;
 use futures_core::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::registrar::Launcher;
@@ -339,7 +339,10 @@ impl ApplicationBuilder {
 
     /// The body of an `async fn` is compiled by each crate that awaits it. Boxing compiles the startup code once,
     /// here, instead of in every application and test.
-    fn launch_boxed(self, standby_entered: CancellationToken) -> BoxFuture<'static, Result<Application, Error>> {
+    fn launch_boxed(
+        self,
+        standby_entered: CancellationToken,
+    ) -> BoxFuture<'static, Result<Application, Error>> {
         Box::pin(self.launch(standby_entered))
     }
 

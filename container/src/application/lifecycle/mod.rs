@@ -349,10 +349,10 @@ fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
 mod tests {
     use std::io;
 
-    use corriere_store::fs::{Fault, Operation, SimFileSystem};
     use corriere_broker::{Broker, BrokerConfig};
     use corriere_core::{Clock, ConnectionFactory};
     use corriere_journal::{JournalOptions, JournalStore};
+    use corriere_store::fs::{Fault, Operation, SimFileSystem};
 
     use super::*;
     use crate::application::embedded::FailureWatch;

@@ -16,12 +16,12 @@ mod subscribe;
 mod transaction;
 mod xa;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
-use crate::collections::{LookupMap};
+use crate::collections::LookupMap;
 
 pub(super) use self::pipeline::HeldSends;
 use parking_lot::Mutex;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use super::Session;
 use crate::client::connection::ConnectionSession;
+use crate::collections::LookupMap;
 use crate::error::Error;
 use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
 use crate::xa::Vote;
-use crate::collections::{LookupMap};
 
 /// A session whose transactions are controlled by a transaction manager. It combines Java's `XASession` and
 /// `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.

@@ -8,8 +8,8 @@
 
 use std::sync::{Arc, Weak};
 
-use corriere_core::collections::{LookupSet};
 use corriere_core::advisory::is_advisory_topic;
+use corriere_core::collections::LookupSet;
 use corriere_core::{Destination, DestinationKind, Message};
 use parking_lot::Mutex;
 

@@ -1,8 +1,8 @@
 //! State and event loop of one client connection.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::collections::{HashMap};
 
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{

@@ -3,9 +3,9 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 
+use corriere_core::collections::reduced_capacity;
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
-use corriere_core::collections::reduced_capacity;
 
 use crate::codec::structures as wire;
 use crate::number_map::NumberMap;

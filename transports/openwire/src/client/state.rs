@@ -1,11 +1,11 @@
 //! The state of a client connection, which is guarded by a single lock.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::TransactionId;
+use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
     BranchRequest, Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ListedSubscription,

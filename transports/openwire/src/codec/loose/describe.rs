@@ -80,8 +80,11 @@ macro_rules! describe {
                 Ok(Self {
                     $(
                         $field: if true $(&& ($versions).contains(&reader.version().number()))? {
-                            <$kind as $crate::codec::loose::Field>::read(reader)
-                                .map_err(|error| error.within(stringify!($field)))?
+                            // A closure for `map_err` would generate two more functions for every field.
+                            match <$kind as $crate::codec::loose::Field>::read(reader) {
+                                Ok(value) => value,
+                                Err(error) => return Err(error.within(stringify!($field))),
+                            }
                         } else {
                             Default::default()
                         },
@@ -93,9 +96,10 @@ macro_rules! describe {
             #[allow(unused_variables, reason = "some structures have no fields")]
             fn write_all(&self, writer: &mut $crate::codec::loose::Writer<'_>) -> Result<(), $crate::EncodeError> {
                 $(
-                    if true $(&& ($versions).contains(&writer.version().number()))? {
-                        $crate::codec::loose::Field::write(&self.$field, writer)
-                            .map_err(|error| error.within(stringify!($field)))?;
+                    if true $(&& ($versions).contains(&writer.version().number()))?
+                        && let Err(error) = $crate::codec::loose::Field::write(&self.$field, writer)
+                    {
+                        return Err(error.within(stringify!($field)));
                     }
                 )*
                 Ok(())

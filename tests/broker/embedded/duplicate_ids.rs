@@ -1,0 +1,35 @@
+//! Tests how the broker loads the stored duplicate ids after a restart.
+
+use std::sync::Arc;
+
+use corriere_broker::{Broker, BrokerConfig};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};
+use corriere_store::fs::SimFileSystem;
+
+use crate::support::{counting_journal, orders, with_timeout};
+
+#[tokio::test]
+async fn broker_starts_before_it_has_loaded_the_duplicate_ids_and_still_detects_duplicates() {
+    const IDS: u64 = 1_000;
+    let files = SimFileSystem::new();
+    // The second run repeats the first run's ids, newest first, and then sends a message without an id.
+    for (ids, enqueued) in [((0..IDS).collect::<Vec<_>>(), IDS + 1), ((0..IDS).rev().collect(), 1)] {
+        let store = counting_journal(&files);
+        let broker =
+            Broker::start("ids", BrokerConfig::default(), Arc::clone(&store) as _, Clock::system()).unwrap();
+        // This runtime has a single thread, so no background task has run yet.
+        assert_eq!(store.take_reads()[0], 0);
+        let connection = ConnectionFactory::from_url("vm://ids").unwrap().create_connection().await.unwrap();
+        let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+        for id in ids {
+            let mut message = Message::text("order");
+            message.set_property(DUPLICATE_ID, id.to_string()).unwrap();
+            with_timeout(session.send(&orders(), &message, &SendOptions::default())).await.unwrap();
+        }
+        session.send(&orders(), &Message::text("no id"), &SendOptions::default()).await.unwrap();
+        with_timeout(session.commit()).await.unwrap();
+        assert_eq!(broker.counts(&orders()).unwrap().enqueued, enqueued);
+        broker.stop();
+    }
+}
