@@ -120,7 +120,7 @@ impl From<Position> for u64 {
 }
 
 /// Broker-wide key of a queued message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EntryKey {
     pub(crate) queue: QueueKey,
     pub(crate) position: Position,
@@ -128,7 +128,7 @@ pub(crate) struct EntryKey {
 
 /// Identifies an index page: a range of a queue's entries that were evicted from memory and can be read back
 /// from the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageKey(pub(super) EntryKey);
 
 /// Handle to a browsed message. Valid until the message leaves its queue.

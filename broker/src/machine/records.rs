@@ -20,7 +20,7 @@ const NON_PERSISTENT: &str = "$corriere.nonPersistent";
 const DELETED: &str = "$corriere.deleted";
 
 /// The key of a record. Stores persist its text, so that must not change.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum RecordKey {
     /// The retained message of the topic with this name.
     Retained(Arc<str>),
@@ -28,7 +28,7 @@ pub(crate) enum RecordKey {
     Mailbox(u64, MailboxPart),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum MailboxPart {
     Lifetime,
     Filter(u64),

@@ -8,7 +8,7 @@ use corriere_core::collections::LookupSet;
 use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
 
 /// A timed event. Timers with the same due time fire in variant order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Timer {
     /// Times out a blocked send, identified by its arrival sequence number.
     SendTimeout(u64),

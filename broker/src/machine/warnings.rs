@@ -8,7 +8,7 @@ use corriere_core::{Destination, Timestamp};
 const INTERVAL: Duration = Duration::from_secs(60);
 const MAX_WARNINGS_PER_INTERVAL: usize = 100;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum WarningKind {
     Full,
     Eviction,

@@ -55,7 +55,7 @@ pub(super) enum StoreState {
     Closed,
 }
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Warning {
     MemoryFull,
     StoreFull,

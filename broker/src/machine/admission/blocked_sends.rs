@@ -69,7 +69,7 @@ impl BlockedSend {
 
 /// Identifies a FIFO queue of blocked sends. Sends in the same lane are admitted in arrival order, while
 /// sends in different lanes can overtake each other.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
     /// A lane shared by one user's producers of one destination. FIFO order prevents a stream of small messages
     /// from starving a large message.

@@ -22,13 +22,13 @@ const MAX_ID_BYTES: usize = 512;
 const IMPORT_USER: &str = "$corriere.import";
 
 /// A duplicate id, and the destination and user within which it must be unique.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct DuplicateKey {
     pub(crate) scope: Scope,
     id: Arc<str>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Scope {
     pub(crate) destination: Destination,
     /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids. All

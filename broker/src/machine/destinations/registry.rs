@@ -82,7 +82,7 @@ impl Destinations {
         let declared: LookupSet<_> =
             config.destinations.iter().filter(|it| it.is_physical()).cloned().collect();
         let mut destinations = Self { config, has_send_limits, bindings, ..Self::default() };
-        for destination in &declared {
+        for destination in declared.iter() {
             destinations.find_or_create(destination);
         }
         // There are no consumers yet, and every start creates these queues again.

@@ -24,7 +24,7 @@ impl Temporaries {
     /// Returns an error if `destination` is temporary and does not exist. Non-temporary destinations always
     /// pass, because they are created on first use.
     pub(crate) fn check_exists(&self, destination: Option<&Destination>) -> Result<(), ProviderError> {
-        let missing = destination.filter(|it| it.is_temporary() && !self.by_name.contains_key(it));
+        let missing = destination.filter(|it| it.is_temporary() && !self.by_name.contains_key(*it));
         missing.map_or(Ok(()), |destination| Err(missing_temporary(destination)))
     }
 

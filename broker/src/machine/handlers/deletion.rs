@@ -131,7 +131,7 @@ impl Machine {
         let idle: Vec<_> = self
             .destinations
             .idle(now)
-            .filter(|it| !scheduled.contains(it))
+            .filter(|it| !scheduled.contains(*it))
             .take(MAX_CHANGES)
             .cloned()
             .collect();

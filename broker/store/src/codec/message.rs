@@ -138,7 +138,6 @@ pub fn read_destination(fields: &mut FieldReader<'_>) -> Result<Destination, Dec
         .ok_or("invalid destination name")
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "signature required by `put_option`")]
 pub fn put_timestamp(out: &mut Vec<u8>, timestamp: Timestamp) -> Result<(), TooLong> {
     put_u64(out, timestamp.0);
     Ok(())

@@ -6,10 +6,10 @@
 //! the consumer needs no permission and no subscription in the broker. Advisory consumers that an application
 //! opens are ordinary subscriptions.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use corriere_core::advisory::is_advisory_topic;
-use corriere_core::collections::LookupSet;
 use corriere_core::{Destination, DestinationKind, Message};
 use parking_lot::Mutex;
 
@@ -67,7 +67,7 @@ pub(super) struct Advisory {
     exists: bool,
 }
 
-type Names = Mutex<LookupSet<Destination>>;
+type Names = Mutex<BTreeSet<Destination>>;
 
 /// The existing temporary destinations, shared by an acceptor's connections so that memory does not grow with
 /// connections times destinations. Every watching connection applies every change. The set is dropped with the last
