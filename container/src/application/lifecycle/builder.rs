@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
-use futures_core::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
