@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::buffer::Sink;
-use super::{ConnectionFactory, SlowConsumer};
+use super::{ConnectionFactory, SlowConsumer, validate_name};
 use crate::collections::LookupMap;
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
     Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
 };
+use crate::text::sanitize;
 use crate::time::Clock;
 
 /// A connection to a broker. Consumers receive nothing until [`Connection::start`] is called.
@@ -338,5 +339,32 @@ impl Drop for ConnectionInner {
             // `drop` cannot await the confirmation.
             drop(self.provider.submit(Command::Close));
         }
+    }
+}
+
+impl ConnectionFactory {
+    /// Opens a connection in the stopped state. Dropping the future does not leak a connection.
+    ///
+    /// With a `failover:` URL, this method waits until one of the brokers is available. The URL options
+    /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
+    ///
+    /// # Errors
+    /// Returns [`Error::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
+    /// character, or [`Error::Provider`] if the broker is unreachable or rejects the connection.
+    pub async fn create_connection(&self) -> Result<Connection, Error> {
+        if let Some(id) = self.client_id()
+            && let Some(violation) = validate_name(id)
+        {
+            let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
+            return Err(Error::IllegalState { operation: "create_connection", reason });
+        }
+        self.create_connection_to(&*self.provider()?).await
+    }
+
+    /// Opens a connection to `provider` instead of the provider that the URL names.
+    #[doc(hidden)]
+    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, Error> {
+        let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
+        Connection::connect(self.clone(), provider, self.connect_options(), clock).await
     }
 }

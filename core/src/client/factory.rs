@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
-use super::{Connection, validate_name};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::provider::{ConnectOptions, Password, PasswordSource, Provider, ProviderError, provider_for};
 use crate::redelivery::RedeliveryOverrides;
-use crate::text::sanitize;
 use crate::time::Clock;
 
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
@@ -31,7 +29,7 @@ pub struct ConnectionFactory {
     /// The parsed URL, shared by all clones. `is_same` compares this pointer to recognize clones of one
     /// factory.
     url: Arc<FactoryUrl>,
-    clock: Option<Clock>,
+    pub(super) clock: Option<Clock>,
     /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
@@ -247,31 +245,6 @@ impl ConnectionFactory {
     #[must_use]
     pub fn has_bounded_extension(&self) -> bool {
         self.url.options.bounded_extension.unwrap_or(true)
-    }
-
-    /// Opens a connection in the stopped state. Dropping the future does not leak a connection.
-    ///
-    /// With a `failover:` URL, this method waits until one of the brokers is available. The URL options
-    /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
-    ///
-    /// # Errors
-    /// Returns [`Error::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
-    /// character, or [`Error::Provider`] if the broker is unreachable or rejects the connection.
-    pub async fn create_connection(&self) -> Result<Connection, Error> {
-        if let Some(id) = self.client_id()
-            && let Some(violation) = validate_name(id)
-        {
-            let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
-            return Err(Error::IllegalState { operation: "create_connection", reason });
-        }
-        self.create_connection_to(&*self.provider()?).await
-    }
-
-    /// Opens a connection to `provider` instead of the provider that the URL names.
-    #[doc(hidden)]
-    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, Error> {
-        let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
-        Connection::connect(self.clone(), provider, self.connect_options(), clock).await
     }
 
     /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).

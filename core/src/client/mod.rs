@@ -4,35 +4,24 @@
 //! [`Producer`]s and [`Consumer`]s. Producers, consumers and deliveries keep their session alive, and
 //! sessions keep their connection alive. There are no strong references in the other direction.
 
-mod browser;
 mod buffer;
 mod connection;
-mod consumer;
-mod delivery;
 mod exception_listener;
 mod factory;
-mod handler;
-mod listener;
 mod names;
-mod producer;
 mod producer_window;
-mod receiver;
 mod session;
 mod slow_consumer;
 mod temporary;
 mod url;
 
-pub use browser::QueueBrowser;
 pub use connection::Connection;
-pub use consumer::{Consumer, Messages};
-pub use delivery::{Delivery, Release};
 pub use factory::ConnectionFactory;
-pub use handler::{with_session, with_session_sync};
-pub use listener::ListenerFailure;
 pub use names::validate_name;
-pub use producer::{Producer, SendOptions, set_send_headers};
 pub use session::{
-    AcknowledgeMode, ConsumerOptions, Input, Pipeline, Rejection, SendCapture, Session, Step, XaSession,
+    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Input, ListenerFailure, Messages, Pipeline,
+    Producer, QueueBrowser, Rejection, Release, SendCapture, SendOptions, Session, Step, XaSession,
+    set_send_headers, with_session, with_session_sync,
 };
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;

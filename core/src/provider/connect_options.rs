@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::password_source::Password;
 use super::{PasswordSource, ProviderError};
 use crate::id::ConnectionId;
 use crate::quota::Account;
@@ -116,14 +117,4 @@ pub struct TlsFiles {
     pub certificate: Option<PathBuf>,
     /// The file with the client's private key. By default, the key is read from the `certificate` file.
     pub private_key: Option<PathBuf>,
-}
-
-/// A password that is redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Password(pub Arc<str>);
-
-impl Debug for Password {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("***")
-    }
 }

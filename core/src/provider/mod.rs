@@ -18,6 +18,7 @@ mod error;
 mod event;
 mod mailbox;
 mod password_source;
+pub mod quota;
 mod receipt;
 mod scheme;
 mod subscription_kind;
@@ -35,13 +36,13 @@ pub use command::{
     SendMessage, Subscribe,
 };
 pub use completion::BranchRequest;
-pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};
+pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};
 pub use mailbox::{
     MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
 };
-pub use password_source::PasswordSource;
+pub use password_source::{Password, PasswordSource};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};

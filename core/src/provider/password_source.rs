@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Password, ProviderError};
+use super::ProviderError;
 
 /// How long a source may take. Without a limit, a hanging token endpoint would block reconnection for ever.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,3 +67,13 @@ impl PartialEq for PasswordSource {
 }
 
 impl Eq for PasswordSource {}
+
+/// A password that is redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password(pub Arc<str>);
+
+impl Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}

@@ -3,11 +3,18 @@
 mod ack_batch;
 mod ack_policy;
 mod adaptive_prefetch;
+mod browser;
 mod capture;
 mod close;
 mod connection;
+mod consumer;
+mod delivery;
 mod flush_timer;
+mod handler;
+mod listener;
 mod pipeline;
+mod producer;
+mod receiver;
 mod send;
 mod settlement;
 mod shared;
@@ -23,17 +30,16 @@ use std::time::Duration;
 
 use crate::collections::LookupMap;
 
-pub(super) use self::pipeline::HeldSends;
 use parking_lot::Mutex;
 
+use self::handler::{Handlers, ListenerLock};
 use self::pipeline::{PipelineSignal, PipelineState};
+use self::producer::ProducerIdentity;
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
 use self::small_set::SmallSet;
+use super::Connection;
 use super::connection::ConnectionInner;
-use super::handler::{Handlers, ListenerLock};
-use super::producer::ProducerIdentity;
-use super::{Connection, Producer, SendOptions};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
@@ -41,8 +47,14 @@ use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt};
 
 pub use crate::provider::AcknowledgeMode;
+pub use browser::QueueBrowser;
 pub use capture::SendCapture;
+pub use consumer::{Consumer, Messages};
+pub use delivery::{Delivery, Release};
+pub use handler::{with_session, with_session_sync};
+pub use listener::ListenerFailure;
 pub use pipeline::{Input, Pipeline, Rejection, Step};
+pub use producer::{Producer, SendOptions, set_send_headers};
 pub use subscribe::ConsumerOptions;
 pub use xa::XaSession;
 
@@ -355,11 +367,11 @@ impl SessionInner {
         self.mode
     }
 
-    pub(super) fn handlers(&self) -> &Handlers {
+    fn handlers(&self) -> &Handlers {
         &self.handlers
     }
 
-    pub(super) fn listener_lock(&self) -> Arc<ListenerLock> {
+    fn listener_lock(&self) -> Arc<ListenerLock> {
         Arc::clone(&self.listener_lock)
     }
 
@@ -397,4 +409,12 @@ impl SessionInner {
         };
         Err(Error::IllegalState { operation, reason: reason.to_owned() })
     }
+}
+
+/// What [`SessionInner::take_turn`] does with the running handler's held sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HeldSends {
+    Submit,
+    /// The operation rolls back or releases the message, so it is allowed even if the handler is overtaken.
+    Discard,
 }

@@ -26,9 +26,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::ack_policy::MAX_ACK_DELAY;
+use super::producer::set_send_headers;
 use super::settlement::remove_if_settled;
-use super::{AcknowledgeMode, Session, SessionInner, SessionState};
-use crate::client::producer::set_send_headers;
+use super::{AcknowledgeMode, HeldSends, Session, SessionInner, SessionState};
 use crate::client::{Delivery, Release, SendOptions};
 use crate::destination::Destination;
 use crate::discard::DiscardReason;
@@ -511,14 +511,6 @@ impl Drop for OpenTransaction<'_> {
             drop(self.session.connection.submit(Command::Rollback { transaction, cause: None }));
         }
     }
-}
-
-/// What [`SessionInner::take_turn`] does with the running handler's held sends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::client) enum HeldSends {
-    Submit,
-    /// The operation rolls back or releases the message, so it is allowed even if the handler is overtaken.
-    Discard,
 }
 
 /// Counts an operation in [`PipelineState::waiters`].

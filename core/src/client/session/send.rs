@@ -6,9 +6,9 @@ use std::sync::Arc;
 use tokio::task::coop::consume_budget;
 
 use super::super::SendOptions;
-use super::super::handler::is_in_handler;
-use super::super::producer::{ProducerIdentity, set_send_headers};
+use super::handler::is_in_handler;
 use super::pipeline::is_handling_rejection;
+use super::producer::{ProducerIdentity, set_send_headers};
 use super::{AcknowledgeMode, HeldSends, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::Error;
@@ -33,7 +33,7 @@ pub(super) struct AsyncProducer {
 }
 
 impl SessionInner {
-    pub(in crate::client) fn open_producer(
+    pub(super) fn open_producer(
         &self,
         destination: Option<&Destination>,
     ) -> (Arc<ProducerIdentity>, Receipt) {
@@ -101,7 +101,7 @@ impl SessionInner {
 
     /// Sends `message` through `producer`. Uses one of the session's internal producers if `producer` is
     /// `None`.
-    pub(in crate::client) async fn send(
+    pub(super) async fn send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,

@@ -7,8 +7,7 @@ use std::sync::Weak;
 use tokio::task::yield_now;
 
 use super::receiver::{Next, Receiver};
-use super::session::SessionInner;
-use super::{AcknowledgeMode, Delivery, Release, Session};
+use super::{AcknowledgeMode, Delivery, Release, Session, SessionInner};
 use crate::panic::catch_panic;
 use crate::provider::Cause;
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 
-use super::session::HeldSends;
-use super::{AcknowledgeMode, Session};
+use super::{AcknowledgeMode, HeldSends, Session};
 use crate::discard::DiscardReason;
 use crate::error::Error;
 use crate::id::SubscriptionId;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::Session;
-use super::buffer::{Buffer, CloseReason};
+use crate::client::buffer::{Buffer, CloseReason};
+use crate::client::confirm_close;
 use crate::error::Error;
 use crate::id::SubscriptionId;
 use crate::message::Message;
@@ -78,7 +79,7 @@ impl QueueBrowser {
     /// Fails if the broker does not confirm the close.
     pub async fn close(&self) -> Result<(), Error> {
         match self.session.inner().close_subscription(self.subscription) {
-            Some(receipt) => super::confirm_close(receipt).await,
+            Some(receipt) => confirm_close(receipt).await,
             None => Ok(()),
         }
     }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Session;
-use super::producer_window::ProducerWindow;
+use crate::client::confirm_close;
+use crate::client::producer_window::ProducerWindow;
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId};
@@ -168,7 +169,7 @@ impl Producer {
             return Ok(());
         }
         let close = Command::CloseProducer { producer: self.identity.id };
-        super::confirm_close(self.session.inner().connection().submit(close)).await
+        confirm_close(self.session.inner().connection().submit(close)).await
     }
 }
 

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::buffer::{Buffer, CloseReason};
-use super::session::SessionInner;
-use super::{Delivery, Session};
+use super::{Delivery, Session, SessionInner};
+use crate::client::buffer::{Buffer, CloseReason};
 use crate::id::SubscriptionId;
 use crate::provider::Command;
 use crate::time::Timestamp;

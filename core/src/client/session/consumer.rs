@@ -10,11 +10,11 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::runtime::Handle;
 
-use super::buffer::{Buffer, CloseReason};
 use super::listener::{self, ListenerFailure};
 use super::receiver::{Receiver, Wait};
-use super::session::confirm_all;
-use super::{AcknowledgeMode, Delivery, Session};
+use super::{AcknowledgeMode, Delivery, Session, confirm_all};
+use crate::client::buffer::{Buffer, CloseReason};
+use crate::client::confirm_close;
 use crate::error::Error;
 use crate::id::SubscriptionId;
 
@@ -294,7 +294,7 @@ impl Consumer {
             // The lock is fair, so the session's other listeners cannot starve the close.
             drop(session.listener_lock().acquire().await);
         }
-        super::confirm_close(receipt).await
+        confirm_close(receipt).await
     }
 
     fn is_auto_ack(&self) -> bool {
