@@ -31,6 +31,7 @@ pub mod schema;
 mod source;
 mod table;
 mod tables;
+mod unsupported;
 mod value;
 
 pub use ack_mode::{AckMode, AckModeError};

@@ -13,8 +13,8 @@ use super::diagnostics::{
 };
 use super::schema::{self, KeySchema, Kind, Shape};
 use super::source::file::ConfigFile;
-use super::tables::unsupported;
 use super::{Preset, key_path, value};
+use crate::unsupported;
 
 /// Reads values from the merged configuration tree and collects the errors that it finds.
 pub(super) struct ConfigReader<'a> {

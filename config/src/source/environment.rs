@@ -12,8 +12,7 @@ use corriere_core::nearest::nearest;
 
 use crate::diagnostics::{ConfigError, ConfigErrors, Location, Origin, Source, SourceSpan, origin};
 use crate::schema::{self, KeySchema, Kind, Shape};
-use crate::tables::unsupported;
-use crate::{DEFAULT_CONTAINER, DEFAULT_TEMPLATE, key_path};
+use crate::{DEFAULT_CONTAINER, DEFAULT_TEMPLATE, key_path, unsupported};
 
 /// The environment variable that lists the active profiles.
 const PROFILE: &str = "CORRIERE_PROFILE";

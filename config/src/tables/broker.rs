@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_core::{Destination, RedeliveryPolicy};
 
+use super::policies::{DEAD_LETTER_QUEUE, DeadLetterConfig};
 use super::queue_or_topic::remove_duplicate_patterns;
 use super::{
     BridgeConfig, ForwardConfig, NetworkConfig, PolicyConfig, ReplicationConfig, StoreConfig,
@@ -144,8 +145,6 @@ pub struct EmbeddedBrokerConfig {
     pub replication: Option<Setting<ReplicationConfig>>,
 }
 
-pub(super) const DEAD_LETTER_QUEUE: &str = "a queue name such as \"errors\" or \"failed.{name}\"";
-
 impl EmbeddedBrokerConfig {
     fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
         self.admin.take_if(|address| address.value == "off");
@@ -160,18 +159,5 @@ pub(super) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
     name.chars().all(is_allowed) && name.chars().any(|character| character != '.')
 }
-
-/// The configured strategy for undeliverable messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeadLetterConfig {
-    /// One dead-letter queue per destination.
-    Individual,
-    /// One dead-letter queue for all destinations.
-    Shared,
-    /// Undeliverable messages are dropped instead of being sent to a dead-letter queue.
-    Discard,
-}
-
-choice!(DeadLetterConfig { "individual" => Individual, "shared" => Shared, "discard" => Discard });
 
 choice!(Preset { "activemq" => ActiveMq });

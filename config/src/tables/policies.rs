@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use corriere_core::RedeliveryOverrides;
 
-use super::broker::DEAD_LETTER_QUEUE;
+use super::PatternConfig;
 use super::connection_factories::MAXIMUM_PREFETCH;
-use super::{DeadLetterConfig, PatternConfig};
 use crate::Setting;
 use crate::field::choice;
 use crate::table::Table;
@@ -82,3 +81,18 @@ pub enum FullPolicyConfig {
 }
 
 choice!(FullPolicyConfig { "block" => Block, "fail" => Fail, "drop_oldest" => DropOldest });
+
+pub(super) const DEAD_LETTER_QUEUE: &str = "a queue name such as \"errors\" or \"failed.{name}\"";
+
+/// The configured strategy for undeliverable messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterConfig {
+    /// One dead-letter queue per destination.
+    Individual,
+    /// One dead-letter queue for all destinations.
+    Shared,
+    /// Undeliverable messages are dropped instead of being sent to a dead-letter queue.
+    Discard,
+}
+
+choice!(DeadLetterConfig { "individual" => Individual, "shared" => Shared, "discard" => Discard });
