@@ -27,6 +27,8 @@ mod message;
 mod options;
 mod parameters;
 mod protocol;
+#[cfg(feature = "wsn")]
+mod push_origins;
 mod registry;
 mod write_timeout;
 #[cfg(feature = "wsn")]

@@ -17,7 +17,7 @@ pub struct HttpOptions {
     #[cfg(feature = "wsn")]
     pub(crate) wsn: Option<bool>,
     #[cfg(feature = "wsn")]
-    pub(crate) push_origins: crate::wsn::PushOrigins,
+    pub(crate) push_origins: crate::push_origins::PushOrigins,
 }
 
 impl Default for HttpOptions {
@@ -30,7 +30,7 @@ impl Default for HttpOptions {
             #[cfg(feature = "wsn")]
             wsn: None,
             #[cfg(feature = "wsn")]
-            push_origins: crate::wsn::PushOrigins::default(),
+            push_origins: crate::push_origins::PushOrigins::default(),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Http {
         let cors = middleware::from_fn_with_state(Arc::new(options.allowed_origins.clone()), browser::guard);
         let mut router = api::router();
         if options.has_ajax {
-            router = router.route("/amq", ajax::routes());
+            router = router.route("/amq", ajax::routes(broker.provider.clock()));
         }
         #[cfg(feature = "wsn")]
         let router = if options.wsn == Some(true) { router.merge(crate::wsn::router()) } else { router };

@@ -1,4 +1,4 @@
-//! The state that outlives a request: leases on messages, topic subscriptions and Ajax sessions.
+//! The state that outlives a request: leases on messages and topic subscriptions.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -11,11 +11,10 @@ use corriere_net::mapping::excerpt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::ajax::Sessions;
 use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 
-const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a topic subscription may have no requests and no leased messages before it is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -27,7 +26,6 @@ pub(crate) type SubscriberKey = (User, String, Destination);
 #[derive(Debug)]
 pub(crate) struct Registry {
     pub(crate) clock: Clock,
-    pub(crate) ajax: Sessions,
     capacity: Arc<Semaphore>,
     /// One reference for each permit that a verified user holds.
     shares: Mutex<HashMap<Arc<str>, Arc<()>>>,
@@ -63,7 +61,6 @@ impl Registry {
         let capacity = Arc::new(Semaphore::new(capacity.into()));
         let registry = Arc::new(Self {
             clock,
-            ajax: Sessions::default(),
             capacity,
             shares: Mutex::default(),
             leases: Mutex::default(),
@@ -143,7 +140,6 @@ impl Registry {
     fn remove_expired(&self) {
         self.shares.lock().retain(|_, share| Arc::strong_count(share) > 1);
         let now = self.clock.now();
-        self.ajax.remove_expired(now);
         let expired: Vec<_> = self
             .leases
             .lock()

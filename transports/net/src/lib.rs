@@ -15,6 +15,8 @@
 mod auto;
 mod bind_error;
 mod client;
+#[cfg(feature = "udp")]
+mod datagram;
 mod descriptors;
 mod detect;
 pub mod driver;
@@ -42,23 +44,23 @@ mod websocket;
 
 pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
+#[cfg(feature = "udp")]
+pub use datagram::{DatagramLink, Greeting};
 pub use descriptors::raise_descriptor_limit;
 pub use detect::detect_protocol;
 pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
-#[cfg(feature = "udp")]
-pub use listener::datagram::{DatagramLink, Greeting};
 pub use network::{Network, NetworkOptions};
-pub use protocol::{ListenOptions, Protocol, WebSocketMessage};
+pub use protocol::{ListenOptions, Protocol};
 pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
 pub use source::source;
-pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
+#[cfg(feature = "websocket")]
+#[doc(hidden)]
+pub use stream::fuzz_websocket;
+pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WebSocketMessage, WriteHalf};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
 #[doc(hidden)]
 pub use user_id::set_user_id;
-#[cfg(feature = "websocket")]
-#[doc(hidden)]
-pub use websocket::fuzz_websocket;

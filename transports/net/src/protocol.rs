@@ -7,7 +7,7 @@ use corriere_core::url_option::UrlOption;
 use tokio::net::TcpStream;
 
 use crate::client::Client;
-use crate::stream::Stream;
+use crate::stream::{Stream, WebSocketMessage};
 
 /// The server side of a wire protocol.
 #[async_trait]
@@ -62,23 +62,6 @@ pub trait Protocol: Send + Sync + 'static {
     /// Rejects a client because a connection limit has been reached, and sends `reason` as the error message.
     /// Implementations must apply their own timeout.
     async fn reject(self: Arc<Self>, stream: Stream, reason: String);
-}
-
-/// The type of a WebSocket message, and its length in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WebSocketMessage {
-    /// A text message. Browsers close the connection if it is not valid UTF-8.
-    Text(usize),
-    /// A binary message.
-    Binary(usize),
-}
-
-impl WebSocketMessage {
-    /// Returns a binary message with as much of `output` as every client accepts. Some stop at 64 KiB.
-    #[must_use]
-    pub fn binary(output: &[u8]) -> Self {
-        Self::Binary(output.len().min(32 * 1024))
-    }
 }
 
 /// The options of a listen URL.

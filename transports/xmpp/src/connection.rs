@@ -13,30 +13,12 @@ use crate::decoder::{Decoder, Frame};
 use crate::encoder::Encoder;
 use crate::error::{Error, Result};
 use crate::handshake;
-use crate::protocol::XmppOptions;
+use crate::link::Link;
+use crate::options::XmppOptions;
 use crate::session::{Request, Session};
 
 /// The time without output after which the broker sends a space, so that TCP detects a client that has vanished.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A client's socket and its codec.
-pub(crate) struct Link {
-    pub(crate) reader: Reader,
-    pub(crate) decoder: Decoder,
-    pub(crate) writer: Writer,
-    pub(crate) encoder: Encoder,
-}
-
-impl Link {
-    /// Returns the next frame if it has been read completely.
-    pub(crate) fn next_buffered(&mut self) -> Result<Option<Frame>> {
-        let frame = self.decoder.next_frame(self.reader.buffer())?;
-        if frame.is_some() {
-            self.reader.end_frame();
-        }
-        Ok(frame)
-    }
-}
 
 pub(crate) async fn serve(broker: &BrokerContext, options: &XmppOptions, stream: Stream, client: &Client) {
     // The writer batches stanzas itself. If the socket is broken, the first read reports it.

@@ -16,12 +16,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::address::{Address, bare_address, is_valid_name};
-use crate::connection::Link;
 use crate::decoder::{Decoder, Frame, Markup};
 use crate::encoder::{Encoder, Envelope};
 use crate::error::{Error, Rejection, Result};
+use crate::link::Link;
 use crate::namespaces::{BIND, CLIENT, SASL, STREAMS, TLS};
-use crate::protocol::XmppOptions;
+use crate::options::XmppOptions;
 
 /// The time that a client gets to ask for TLS, and then again to log in.
 const TIMEOUT: Duration = Duration::from_secs(30);

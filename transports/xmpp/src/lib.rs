@@ -25,10 +25,13 @@ mod encoder;
 mod error;
 mod fuzzing;
 mod handshake;
+mod link;
 mod namespaces;
+mod options;
 mod protocol;
 mod session;
 
 #[doc(hidden)]
 pub use fuzzing::fuzz;
-pub use protocol::{Xmpp, XmppOptions};
+pub use options::XmppOptions;
+pub use protocol::Xmpp;

@@ -9,23 +9,12 @@ use tokio::net::TcpStream;
 
 use crate::encoder::Encoder;
 use crate::error::Error;
+use crate::options::XmppOptions;
 use crate::{connection, handshake};
 
 /// The highest limit that a URL can set. The XML parser rejects documents that are not much larger.
 const MAX_STANZA_BYTES: usize = 16_000_000;
 const _: () = assert!(MAX_STANZA_BYTES < corriere_core::xml::MAX_BYTES);
-
-/// The settings for accepting XMPP connections, parsed from the listen URL.
-#[derive(Clone, Debug)]
-pub struct XmppOptions {
-    pub(crate) max_stanza_bytes: usize,
-}
-
-impl Default for XmppOptions {
-    fn default() -> Self {
-        Self { max_stanza_bytes: 4 * 1024 * 1024 }
-    }
-}
 
 /// XMPP for clients, with STARTTLS or directly over TLS.
 #[derive(Debug)]

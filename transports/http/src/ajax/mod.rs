@@ -10,19 +10,19 @@ mod session;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::body::{Body, HttpBody};
 use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use corriere_core::Selector;
+use corriere_core::{Clock, Selector};
 use corriere_net::SMALL_FRAME_BYTES;
 use corriere_net::driver::Meter;
 
 pub use self::format::fuzz_ajax;
 use self::format::{Command, Verb};
-pub(crate) use self::session::Sessions;
-use self::session::{IDLE_TIMEOUT, SessionKey};
+use self::session::{IDLE_TIMEOUT, SessionKey, Sessions};
 use crate::caller::{Caller, Context};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
@@ -47,11 +47,16 @@ const SINGLE_PACKET_BYTES: usize = 1024;
 /// seconds before it polls again, by which time the cookie must have expired.
 const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
-pub(crate) fn routes() -> MethodRouter<Arc<Context>> {
-    get(poll).post(execute)
+pub(crate) fn routes(clock: Clock) -> MethodRouter<Arc<Context>> {
+    get(poll).post(execute).layer(Extension(Sessions::start(clock)))
 }
 
-async fn poll(caller: Caller, RawQuery(query): RawQuery, headers: HeaderMap) -> Result<Response> {
+async fn poll(
+    caller: Caller,
+    Extension(sessions): Extension<Arc<Sessions>>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Response> {
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let (id, client_id) = take_session(&mut parameters, &headers)?;
     let wait = parameters.take_duration("timeout")?.unwrap_or(MAX_WAIT).min(MAX_WAIT);
@@ -67,7 +72,7 @@ async fn poll(caller: Caller, RawQuery(query): RawQuery, headers: HeaderMap) -> 
         tokio::time::sleep(wait.min(MAX_WAIT_WITHOUT_SESSION)).await;
         return Ok(respond(None, " listeners='0'", "", meter));
     };
-    let session = registry.ajax.open((caller.user.clone(), id, client_id), registry)?;
+    let session = sessions.open((caller.user.clone(), id, client_id), registry)?;
     let receipt = receipt.as_deref().or_else(|| cookie(&headers, &session.receipt_cookie));
     let (elements, receipt) = tokio::select! {
         polled = Box::pin(session.poll(receipt, wait, &mut meter)) => polled?,
@@ -86,6 +91,7 @@ async fn poll(caller: Caller, RawQuery(query): RawQuery, headers: HeaderMap) -> 
 /// Executes the commands of a form in order, and stops at the first that fails.
 async fn execute(
     caller: Caller,
+    Extension(sessions): Extension<Arc<Sessions>>,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
     body: Body,
@@ -142,10 +148,10 @@ async fn execute(
                 caller.send(message, caller.meter()).await?;
             }
             Verb::Listen => {
-                let session = registry.ajax.open(key.clone(), registry)?;
+                let session = sessions.open(key.clone(), registry)?;
                 session.listen(&caller, &text, destination, selector.clone()).await?;
             }
-            Verb::Unlisten => registry.ajax.unlisten(&key, &destination),
+            Verb::Unlisten => sessions.unlisten(&key, &destination),
         }
     }
     Ok(respond(new_cookie, "", "", caller.output_meter()))

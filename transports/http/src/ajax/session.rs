@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use corriere_core::provider::Dispatch;
-use corriere_core::{Destination, Selector, Timestamp};
+use corriere_core::{Clock, Destination, Selector, Timestamp};
 use corriere_net::driver::Meter;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -19,7 +19,7 @@ use crate::body;
 use crate::caller::Caller;
 use crate::consumer::Consumer;
 use crate::error::{Error, Result};
-use crate::registry::{Permit, Registry, User, random_id};
+use crate::registry::{EXPIRY_INTERVAL, Permit, Registry, User, random_id};
 
 /// How long a session may have no requests before it is closed, which requeues its unacknowledged messages.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,9 +33,23 @@ pub(super) type SessionKey = (User, String, String);
 
 /// The sessions of an HTTP listener, each with the time of its last use.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions(Mutex<HashMap<SessionKey, (Arc<Session>, Timestamp)>>);
+pub(super) struct Sessions(Mutex<HashMap<SessionKey, (Arc<Session>, Timestamp)>>);
 
 impl Sessions {
+    /// Creates an empty set, and a task that removes expired sessions until the set is dropped.
+    pub(super) fn start(clock: Clock) -> Arc<Self> {
+        let sessions = Arc::new(Self::default());
+        let weak = Arc::downgrade(&sessions);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+                let Some(sessions) = weak.upgrade() else { break };
+                sessions.remove_expired(clock.now());
+            }
+        });
+        sessions
+    }
+
     /// Returns a session, which is created if necessary.
     pub(super) fn open(&self, key: SessionKey, registry: &Registry) -> Result<Arc<Session>> {
         let (mut sessions, now) = (self.0.lock(), registry.clock.now());
@@ -60,7 +74,7 @@ impl Sessions {
         }
     }
 
-    pub(crate) fn remove_expired(&self, now: Timestamp) {
+    fn remove_expired(&self, now: Timestamp) {
         self.0.lock().retain(|_, (session, last_used)| {
             if Arc::strong_count(session) > 1 {
                 *last_used = now;

@@ -7,6 +7,7 @@ mod push;
 mod request;
 mod resources;
 mod response;
+mod source;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
 use corriere_core::{Destination, Message, Properties, Timestamp, xml};
 use corriere_net::driver::Meter;
 
-pub(crate) use self::push::PushOrigins;
 use self::request::{LEVELS, Operation};
 use self::resources::{Resources, Sink};
 use self::response::{ADDRESSING, fault};
@@ -230,7 +230,7 @@ impl Call {
     /// Takes the available messages from `sources` in turn, and returns their XML.
     async fn pull(
         &self,
-        mut sources: VecDeque<Arc<resources::Source>>,
+        mut sources: VecDeque<Arc<source::Source>>,
         maximum: usize,
         meter: &mut Meter,
     ) -> Result<String, Failure> {

@@ -4,7 +4,6 @@
 //! shows the subscriber nothing of the response.
 
 use std::error::Error;
-use std::str::FromStr;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -23,8 +22,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::resources::Source;
 use super::response::{self, Reply};
+use super::source::Source;
+use crate::push_origins::{Origin, PushOrigins};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failure, which keeps a backlog from flooding a consumer that is down.
@@ -37,58 +37,13 @@ const MAX_RESPONSE_BYTES: usize = 16 * 1024;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Origin {
-    is_tls: bool,
-    host: String,
-    port: u16,
-}
-
-impl Origin {
-    fn of(uri: &Uri) -> Option<Self> {
-        let (is_tls, default_port) = match uri.scheme_str()? {
-            "http" => (false, 80),
-            "https" => (true, 443),
-            _ => return None,
-        };
-        let authority = uri.authority()?;
-        // This rejects user information and malformed ports.
-        let port = match authority.as_str().strip_prefix(authority.host())? {
-            "" => default_port,
-            rest => rest.strip_prefix(':')?.parse().ok()?,
-        };
-        Some(Self { is_tls, host: authority.host().trim_matches(['[', ']']).to_ascii_lowercase(), port })
-    }
-}
-
-/// The origins in the URL option `wsn.pushOrigins`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct PushOrigins(Vec<Origin>);
-
-impl FromStr for PushOrigins {
-    type Err = &'static str;
-
-    fn from_str(list: &str) -> Result<Self, Self::Err> {
-        let mut origins = Vec::new();
-        for text in list.split(',') {
-            let uri = text.trim().parse::<Uri>().ok();
-            let is_plain = |uri: &Uri| uri.path() == "/" && uri.query().is_none() && !text.contains('*');
-            let origin = uri.filter(is_plain).as_ref().and_then(Origin::of);
-            origins.push(
-                origin.ok_or("comma-separated origins without a path, such as `https://erp.example.com`")?,
-            );
-        }
-        Ok(Self(origins))
-    }
-}
-
 impl PushOrigins {
     /// Checks a consumer's address. The error is a message for the subscriber.
     pub(super) fn target(&self, address: &str, version: Version) -> Result<Target, String> {
         if address.len() <= MAX_ADDRESS_BYTES
             && let Ok(uri) = address.parse::<Uri>()
             && let Some(origin) = Origin::of(&uri)
-            && self.0.contains(&origin)
+            && self.contains(&origin)
         {
             return Ok(Target { origin, uri, version });
         }

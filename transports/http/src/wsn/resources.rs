@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::push::{self, Target};
+use super::source::Source;
 use crate::caller::Caller;
-use crate::consumer::Consumer;
 use crate::error::Result;
 use crate::registry::{Permit, User, random_id};
 
@@ -38,15 +38,6 @@ struct State {
 pub(super) enum Sink {
     PullPoint(String),
     Push(Box<Target>),
-}
-
-/// The messages of a subscription.
-#[derive(Debug)]
-pub(super) struct Source {
-    pub(super) id: String,
-    pub(super) address: String,
-    pub(super) topic: Destination,
-    pub(super) consumer: Arc<Consumer>,
 }
 
 #[derive(Debug)]

@@ -1,21 +1,20 @@
 //! Serves a protocol over UDP, by presenting each peer address as a byte stream.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fmt, io};
 
-use async_trait::async_trait;
 use socket2::SockRef;
-use tokio::io::DuplexStream;
 use tokio::net::UdpSocket;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::{AcceptLoop, log_if_panicked};
-use crate::client::{Client, shutdown_requested};
+use crate::client::shutdown_requested;
+use crate::datagram::{DatagramLink, Greeting};
 use crate::protocol::Protocol;
 use crate::stream::Stream;
 
@@ -24,29 +23,6 @@ const SOCKET_BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
 /// The capacity of each direction of the pipe between a link and its protocol.
 const PIPE_BYTES: usize = 32 * 1024;
-
-/// How a protocol answers a datagram from an address that has no connection.
-#[derive(Debug)]
-pub enum Greeting {
-    /// The datagram gets no answer.
-    Ignore,
-    /// The listener sends these bytes and remembers nothing. The address may be forged, so the listener does not send
-    /// a reply that is longer than the datagram.
-    Reply(Vec<u8>),
-    /// The peer has proved that it receives datagrams at its address. The listener opens a connection.
-    Accept(Arc<dyn DatagramLink>),
-}
-
-/// Converts between the datagrams of one peer and the byte stream that [`Protocol::serve`] gets.
-#[async_trait]
-pub trait DatagramLink: fmt::Debug + Send + Sync {
-    /// Takes a datagram from the peer. It runs on the task that reads for all peers, so it must be quick.
-    fn receive(&self, datagram: &[u8]);
-
-    /// Moves bytes between the peer and `pipe` until the connection has ended. `client` is `None` if the
-    /// connection is being rejected.
-    async fn relay(&self, socket: &UdpSocket, pipe: DuplexStream, client: Option<&Client>);
-}
 
 pub(super) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = std::net::UdpSocket::bind(address)?;

@@ -8,13 +8,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use corriere_core::Destination;
-use corriere_core::provider::{ProviderConnection, ProviderError};
+use corriere_core::provider::ProviderConnection;
 use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::Mutex;
-use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
 
 use super::authorized::AuthorizedConnection;
+use super::error::AuthenticationError;
 use super::login::{ClientCertificate, ExternalLogin, ExternalUser, Login};
 use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
@@ -27,34 +27,6 @@ use crate::source;
 /// Maximum number of passwords that may be hashed concurrently. Each hash computation uses one CPU core and
 /// 19 MiB of memory.
 const MAX_CONCURRENT_HASHES: usize = 2;
-
-/// The error returned when a client cannot be authenticated.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum AuthenticationError {
-    /// The credentials are missing or wrong. The error does not reveal whether the user exists.
-    #[error("user name or password is invalid")]
-    Invalid,
-    /// The login was rejected without checking the password, because this user has had too many failed logins
-    /// from the same IP address.
-    #[error("too many failed authentication attempts; check the user name and password, and retry later")]
-    Throttled,
-    /// A token or a certificate was rejected for the given reason.
-    #[error("{0}")]
-    Rejected(&'static str),
-    /// The credentials could not be verified, because the directory or the OIDC provider is unreachable.
-    #[error("{0}")]
-    Unavailable(&'static str),
-}
-
-impl From<AuthenticationError> for ProviderError {
-    fn from(error: AuthenticationError) -> Self {
-        match error {
-            // Clients give up after a security error, but an outage is temporary.
-            AuthenticationError::Unavailable(reason) => Self::LoginUnavailable { reason: reason.to_owned() },
-            _ => Self::Security { reason: error.to_string() },
-        }
-    }
-}
 
 /// The settings of [`Security`].
 #[derive(Debug, Default)]

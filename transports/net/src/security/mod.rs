@@ -14,6 +14,7 @@
 
 mod accounts;
 mod authorized;
+mod error;
 mod login;
 mod ownership;
 mod password;
@@ -22,7 +23,8 @@ mod rules;
 mod throttle;
 mod users;
 
-pub use accounts::{AuthenticationError, Security, SecurityOptions};
+pub use accounts::{Security, SecurityOptions};
+pub use error::AuthenticationError;
 pub use login::{ClientCertificate, ExternalLogin, LoginSettingError};
 #[cfg(feature = "ldap")]
 pub use login::{Ldap, LdapOptions};

@@ -1,18 +1,9 @@
-//! Encodes OpenWire structures into frames, and decodes frames into structures.
+//! The negotiated encoding settings.
 
-use bytes::Bytes;
-
-use crate::codec::error::{DecodeError, EncodeError, EncodeErrorKind};
-use crate::codec::frame::MAX_FRAME_BYTES;
-use crate::codec::loose::{Nested, Reader, Writer};
-use crate::codec::structure::Structure;
 use crate::codec::version::Version;
 
 /// The default frame size limit: 100 MiB.
 pub const DEFAULT_MAXIMUM_FRAME_SIZE: usize = 100 * 1024 * 1024;
-
-/// The type code of the null command.
-const NULL: u8 = 0;
 
 /// The encoding settings of a connection, which apply in both directions.
 ///
@@ -35,55 +26,5 @@ impl Default for WireFormat {
             stack_traces: false,
             maximum_frame_size: DEFAULT_MAXIMUM_FRAME_SIZE,
         }
-    }
-}
-
-impl WireFormat {
-    /// Appends `structure` to `target` as a size-prefixed frame.
-    ///
-    /// # Errors
-    /// Fails if a field cannot be encoded or the frame is too large. `target` is then left unchanged.
-    pub fn encode(&self, structure: &Structure, target: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let start = target.len();
-        let result = self.append(structure, target).map_err(|error| error.within(structure.name()));
-        if result.is_err() {
-            target.truncate(start);
-        }
-        result
-    }
-
-    /// Decodes a frame whose size prefix has been removed. Returns `None` for the null command.
-    ///
-    /// Byte arrays in the result share memory with `frame`.
-    ///
-    /// # Errors
-    /// Fails if the frame is malformed. The error identifies the field and byte offset.
-    pub fn decode(&self, frame: &Bytes) -> Result<Option<Structure>, DecodeError> {
-        let mut reader = Reader::new(frame, *self);
-        let data_type = reader.u8().map_err(|error| error.within("frame"))?;
-        let name = Structure::name_of(data_type).unwrap_or("frame");
-        Self::decode_rest(data_type, &mut reader).map_err(|error| error.within(name))
-    }
-
-    fn decode_rest(data_type: u8, reader: &mut Reader<'_>) -> Result<Option<Structure>, DecodeError> {
-        let structure = if data_type == NULL { None } else { Some(Structure::read_as(data_type, reader)?) };
-        reader.finish()?;
-        Ok(structure)
-    }
-
-    fn append(&self, structure: &Structure, target: &mut Vec<u8>) -> Result<(), EncodeError> {
-        let start = target.len();
-        target.extend_from_slice(&[0; 4]);
-        let mut writer = Writer::new(target, *self);
-        writer.u8(structure.data_type());
-        structure.write_fields(&mut writer)?;
-        let size = target.len() - start - 4;
-        let maximum = self.maximum_frame_size.min(MAX_FRAME_BYTES);
-        let prefix = u32::try_from(size).ok().filter(|_| size <= maximum);
-        let prefix = prefix.ok_or_else(|| EncodeError::new(EncodeErrorKind::Frame { size, maximum }))?;
-        if let Some(slot) = target.get_mut(start..start + 4) {
-            slot.copy_from_slice(&prefix.to_be_bytes());
-        }
-        Ok(())
     }
 }

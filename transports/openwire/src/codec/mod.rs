@@ -5,10 +5,10 @@ mod error;
 mod format;
 mod frame;
 mod loose;
+mod marshal;
 mod memo;
 pub mod negotiation;
 pub mod primitive;
-mod structure;
 pub mod structures;
 mod version;
 
@@ -16,7 +16,7 @@ pub use error::{DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind};
 pub use format::{DEFAULT_MAXIMUM_FRAME_SIZE, WireFormat};
 pub use frame::{FrameDecoder, FrameError};
 pub(crate) use frame::{complete_frame_size, split_frame};
-pub use structure::Structure;
+pub use structures::Structure;
 pub use version::Version;
 
 #[cfg(test)]

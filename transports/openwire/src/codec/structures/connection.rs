@@ -2,9 +2,10 @@
 
 use corriere_core::provider::Password;
 
-use super::{BrokerId, ConnectionId, Destination, DestinationOperation, ProducerId, SessionId, Text};
+use super::{
+    BrokerId, ConnectionId, Destination, DestinationOperation, ProducerId, SessionId, Structure, Text,
+};
 use crate::codec::loose::describe;
-use crate::codec::structure::Structure;
 
 describe! {
     /// Opens a connection.

@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{BrokerId, ConsumerId, Destination, MessageId, ProducerId, Text, TransactionId};
+use super::{BrokerId, ConsumerId, Destination, MessageId, ProducerId, Structure, Text, TransactionId};
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::loose::{Fields, Nested, Reader, Writer, describe};
-use crate::codec::structure::Structure;
 
 describe! {
     /// The wire form of a message. See [`conversion`](crate::conversion) for the mapping to `corriere-core`.

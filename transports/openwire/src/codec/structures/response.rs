@@ -1,8 +1,7 @@
 //! Responses to commands.
 
-use super::Throwable;
+use super::{Structure, Throwable};
 use crate::codec::loose::describe;
-use crate::codec::structure::Structure;
 
 describe! {
     /// A successful response with no result.

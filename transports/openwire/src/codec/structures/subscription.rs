@@ -1,8 +1,7 @@
 //! OpenWire structures that describe consumers and durable subscriptions.
 
-use super::{BrokerId, ConsumerId, Destination, Text};
+use super::{BrokerId, ConsumerId, Destination, Structure, Text};
 use crate::codec::loose::describe;
-use crate::codec::structure::Structure;
 
 describe! {
     /// Opens a consumer.

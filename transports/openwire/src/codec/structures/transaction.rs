@@ -4,10 +4,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{ConnectionId, TransactionOperation};
+use super::{ConnectionId, Structure, TransactionOperation};
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::loose::{Described, Nested, Reader, Writer, describe};
-use crate::codec::structure::Structure;
 
 describe! {
     /// Requests a transaction operation, such as begin, commit or rollback.

@@ -3,10 +3,6 @@
 //! The handshake checks the origin and selects the protocol. That protocol then gets a [`Stream`] that adds and
 //! removes the WebSocket framing, so its code, its limits and its memory accounting are the same as over TCP.
 
-mod decoder;
-mod factory;
-mod framed;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +15,10 @@ use tokio_tungstenite::tungstenite::handshake::server::{Callback, ErrorResponse,
 use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, header};
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 
-pub use self::decoder::fuzz_websocket;
-pub(crate) use self::factory::factory;
-pub(crate) use self::framed::Framed;
 use crate::auto::Handler;
 use crate::client::Client;
 use crate::protocol::{ListenOptions, Protocol};
-use crate::stream::Stream;
+use crate::stream::{Framed, Stream};
 use crate::web::{AllowedOrigins, is_fixed_host, rejection};
 
 /// The protocol of a client that offers no subprotocol, as in ActiveMQ.
@@ -43,8 +36,8 @@ impl Default for WebSocketOptions {
 }
 
 pub(crate) struct WebSocket {
-    handlers: Vec<Arc<dyn Handler>>,
-    options: WebSocketOptions,
+    pub(crate) handlers: Vec<Arc<dyn Handler>>,
+    pub(crate) options: WebSocketOptions,
 }
 
 #[async_trait]

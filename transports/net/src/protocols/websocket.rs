@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::WebSocket;
+use super::{BrokerContext, Constructor, Factory, SHUTDOWN_TIMEOUT, filter_query, schemes};
 use crate::bind_error::BindError;
 use crate::listen_url::ListenUrl;
 use crate::listener::Listener;
 use crate::network::Network;
 use crate::protocol::Protocol;
-use crate::protocols::{BrokerContext, Constructor, Factory, SHUTDOWN_TIMEOUT, filter_query, schemes};
+use crate::websocket::WebSocket;
 
 /// Returns the factory of a listener that carries those of `protocols` that have a subprotocol, if there are any.
 pub(crate) fn factory(protocols: &[Arc<dyn Factory>]) -> Option<Arc<dyn Factory>> {

@@ -1,5 +1,8 @@
 //! Selects the protocol for a listen URL.
 
+#[cfg(feature = "websocket")]
+mod websocket;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +95,7 @@ impl Protocols {
         let mut enabled = self.factories.clone();
         enabled.retain(|factory| is_enabled(factory.name()));
         #[cfg(feature = "websocket")]
-        if let Some(websocket) = crate::websocket::factory(&enabled)
+        if let Some(websocket) = websocket::factory(&enabled)
             && is_enabled(websocket.name())
         {
             enabled.push(websocket);

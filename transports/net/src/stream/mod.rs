@@ -1,5 +1,10 @@
 //! A byte stream that hides whether the connection uses TLS or WebSocket.
 
+#[cfg(feature = "websocket")]
+mod websocket;
+#[cfg(feature = "websocket")]
+mod websocket_decoder;
+
 use std::io::{self, Cursor, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -7,6 +12,11 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+
+#[cfg(feature = "websocket")]
+pub(crate) use self::websocket::Framed;
+#[cfg(feature = "websocket")]
+pub use self::websocket_decoder::fuzz_websocket;
 
 /// How long a client's socket stays open after an error is sent, so that the client can read the error.
 pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
@@ -30,7 +40,7 @@ enum Transport {
     #[cfg(feature = "tls")]
     Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
     #[cfg(feature = "websocket")]
-    WebSocket(Box<crate::websocket::Framed>),
+    WebSocket(Box<Framed>),
     #[cfg(feature = "udp")]
     Pipe(tokio::io::DuplexStream),
 }
@@ -48,7 +58,7 @@ impl Stream {
     }
 
     #[cfg(feature = "websocket")]
-    pub(crate) fn from_websocket(framed: crate::websocket::Framed) -> Self {
+    pub(crate) fn from_websocket(framed: Framed) -> Self {
         Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
     }
 
@@ -191,5 +201,22 @@ impl AsyncWrite for Stream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.writer().poll_shutdown(cx)
+    }
+}
+
+/// The type of a WebSocket message, and its length in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WebSocketMessage {
+    /// A text message. Browsers close the connection if it is not valid UTF-8.
+    Text(usize),
+    /// A binary message.
+    Binary(usize),
+}
+
+impl WebSocketMessage {
+    /// Returns a binary message with as much of `output` as every client accepts. Some stop at 64 KiB.
+    #[must_use]
+    pub fn binary(output: &[u8]) -> Self {
+        Self::Binary(output.len().min(32 * 1024))
     }
 }

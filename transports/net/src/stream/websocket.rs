@@ -9,9 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
-use super::decoder::{Decoder, End};
-use crate::protocol::WebSocketMessage;
-use crate::stream::Stream;
+use super::websocket_decoder::{Decoder, End};
+use super::{Stream, WebSocketMessage};
 
 /// The most payload that is copied for one socket write. A large message stays in the protocol's output, where it
 /// is charged to its user.
@@ -38,7 +37,7 @@ pub(crate) struct Framed {
 }
 
 impl Framed {
-    pub(super) fn new(
+    pub(crate) fn new(
         stream: Stream,
         peer: SocketAddr,
         first_message: fn(&[u8]) -> WebSocketMessage,
