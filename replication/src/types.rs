@@ -10,11 +10,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Member;
-use crate::storage::Machine;
 
 openraft::declare_raft_types!(pub(crate) Types: D = Proposal, R = (), Node = Member);
 
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type Entry = alias::EntryOf<Types>;
 pub(crate) type LeaderId = alias::LeaderIdOf<Types>;

@@ -25,8 +25,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use crate::error::{Error, Failure};
 use crate::network::{Dialer, Peers, Report, Warnings};
 use crate::status::View;
-use crate::storage::Storage;
-use crate::types::{Lineage, Raft};
+use crate::storage::{Raft, Storage};
+use crate::types::Lineage;
 use crate::{ClusterStatus, Options, ReplicatedStore};
 
 /// How often a node checks its leadership, its log and the membership.

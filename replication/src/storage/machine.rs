@@ -3,31 +3,24 @@
 //! The machine keeps its own state in placeholder subscriptions, so that the state is atomic with the messages and
 //! is part of every snapshot. A placeholder's offline time holds one integer, and its selector holds text.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
-use corriere_core::{Destination, Timestamp};
-use corriere_journal::replica::decode_operations;
-use corriere_journal::{InFlight, JournalOptions, JournalStore};
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::fs::FileSystem;
-use corriere_store::{MessageStore, Recovered, StoreError, StoreOperation, SubscriptionName};
+use corriere_store::{MessageStore, Recovered, StoreError, StoreOperation};
 use futures_util::{Stream, TryStreamExt};
+use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
 use super::journal::{self, blocking};
 use super::registers;
 use super::snapshot::{self, Incoming, Outgoing};
+use super::state::{APPLIED, Header, State, Summary, set_integer};
 use crate::error::{Error, Failure};
-use crate::types::{LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Types, entry_bytes};
+use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, Types, entry_bytes};
 
-/// The placeholder whose selector is the [`Header`] and whose integer is the index of the last applied entry. The
-/// other placeholders are named after their register.
-const APPLIED: &str = "applied";
 /// The size of the entries that are applied in one batch, in bytes, unless a single entry is larger.
 const BATCH_BYTES: u64 = 2 << 20;
 
@@ -48,31 +41,6 @@ struct Shared {
     summary: Mutex<Summary>,
     /// Held by the snapshot that is being received.
     incoming: Arc<tokio::sync::Mutex<()>>,
-}
-
-#[derive(Default)]
-pub(super) struct State {
-    header: Header,
-    index: u64,
-    registers: BTreeMap<u64, u64>,
-}
-
-/// A copy of a part of the state, which can be read while the journal is busy.
-#[derive(Clone)]
-pub(crate) struct Summary {
-    /// The cluster whose messages the journal holds.
-    pub(super) cluster: Option<u64>,
-    /// The [registers] of the members.
-    pub(crate) acknowledged: BTreeMap<u64, u64>,
-}
-
-/// The part of the state that rarely changes.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Header {
-    cluster: Option<u64>,
-    /// The leader that proposed the last applied entry.
-    leader: Option<LeaderId>,
-    membership: StoredMembership,
 }
 
 /// The contents of a snapshot.
@@ -198,103 +166,6 @@ impl Machine {
         let journal = self.journal();
         blocking(move || journal.checkpoint()).await.map_err(io::Error::other)
     }
-}
-
-impl State {
-    /// Reads the state, and every message.
-    pub(super) async fn verify(journal: &JournalStore, directory: &Path) -> Result<Self, Error> {
-        let contents = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
-        let read = journal::read_all(journal, &contents, |_, _| {}).await;
-        read.map_err(|error| Error::from_store(directory, &error))?;
-        Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))
-    }
-
-    fn read(contents: &Recovered) -> io::Result<Self> {
-        let mut state = Self::default();
-        for record in contents.subscriptions.iter().filter(|it| it.subscription.is_replica_record()) {
-            let (name, integer) = (&*record.subscription.name, record.offline_since.map_or(0, |it| it.0));
-            if name == APPLIED {
-                state.header = serde_json::from_str(record.selector.as_deref().unwrap_or_default())?;
-                state.index = integer;
-            } else {
-                state.registers.insert(name.parse().map_err(io::Error::other)?, integer);
-            }
-        }
-        Ok(state)
-    }
-
-    pub(super) fn meta(&self) -> SnapshotMeta {
-        let last_log_id = self.header.leader.map(|leader| LogId::new(leader, self.index));
-        SnapshotMeta { last_log_id, last_membership: self.header.membership.clone() }
-    }
-
-    fn summary(&self) -> Summary {
-        let members = self.registers.range(registers::FIRST_MEMBER..);
-        Summary {
-            cluster: self.header.cluster,
-            acknowledged: members.map(|(number, value)| (*number, *value)).collect(),
-        }
-    }
-
-    fn header_operation(&self) -> io::Result<StoreOperation> {
-        create_placeholder(APPLIED, Some(serde_json::to_string(&self.header)?.into()))
-    }
-
-    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its index.
-    fn apply(&mut self, entry: crate::types::Entry, operations: &mut Vec<StoreOperation>) -> io::Result<()> {
-        let mut header_changed =
-            self.header.leader.replace(entry.log_id.leader_id) != Some(entry.log_id.leader_id);
-        self.index = entry.log_id.index;
-        match entry.payload {
-            EntryPayload::Blank => {}
-            EntryPayload::Membership(membership) => {
-                self.header.membership = StoredMembership::new(Some(entry.log_id), membership);
-                header_changed = true;
-            }
-            EntryPayload::Normal(proposal) => {
-                operations.append(&mut decode_operations(&proposal.operations).map_err(io::Error::other)?);
-                for (number, value) in proposal.registers {
-                    let previous = self.registers.get(&number).copied();
-                    // A new leader does not know what a member has acknowledged to earlier ones.
-                    if number >= registers::FIRST_MEMBER && previous > Some(value) {
-                        continue;
-                    }
-                    self.registers.insert(number, value);
-                    if previous.is_none() {
-                        operations.push(create_placeholder(&number.to_string(), None)?);
-                    }
-                    if previous != Some(value) {
-                        operations.push(set_integer(&number.to_string(), value));
-                    }
-                }
-            }
-        }
-        if header_changed {
-            operations.push(self.header_operation()?);
-        }
-        Ok(())
-    }
-}
-
-/// Returns the deliveries in progress, as a member's journal has recorded them. This function blocks.
-pub(crate) fn in_flight(journal: &JournalStore) -> Result<InFlight, StoreError> {
-    let state = State::read(&journal.contents()?).map_err(|error| StoreError::Io(error.to_string()))?;
-    Ok(registers::in_flight(&state.registers))
-}
-
-fn create_placeholder(name: &str, text: Option<Arc<str>>) -> io::Result<StoreOperation> {
-    Ok(StoreOperation::CreateSubscription {
-        subscription: SubscriptionName::for_replica_record(name),
-        topic: Destination::topic("replica").map_err(io::Error::other)?,
-        no_local: false,
-        selector: text,
-        shared: false,
-    })
-}
-
-fn set_integer(name: &str, value: u64) -> StoreOperation {
-    let subscription = SubscriptionName::for_replica_record(name);
-    StoreOperation::SubscriptionOffline { subscription, since: Some(Timestamp(value)) }
 }
 
 impl RaftStateMachine<Types> for Machine {

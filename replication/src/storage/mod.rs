@@ -8,6 +8,7 @@ mod log;
 mod machine;
 pub(crate) mod registers;
 mod snapshot;
+mod state;
 #[cfg(test)]
 mod tests;
 
@@ -27,11 +28,14 @@ use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
 pub(crate) use self::journal::blocking;
 pub(crate) use self::log::Log;
 use self::log::NodeState;
-pub(crate) use self::machine::{Machine, SnapshotData, in_flight};
+pub(crate) use self::machine::{Machine, SnapshotData};
 pub(crate) use self::snapshot::{Chunk, Incoming};
+pub(crate) use self::state::in_flight;
 use crate::Member;
 use crate::error::{Error, Failure};
-use crate::types::{LeaderId, Lineage, LogId, Membership, NodeId, Vote, random_id};
+use crate::types::{LeaderId, Lineage, LogId, Membership, NodeId, Types, Vote, random_id};
+
+pub(crate) type Raft = openraft::Raft<Types, Machine>;
 
 #[derive(Clone)]
 pub(crate) struct Storage {

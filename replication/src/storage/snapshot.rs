@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use super::journal::{self, blocking};
-use super::machine::State;
+use super::state::State;
 use crate::error::{Error, Failure};
 use crate::types::SnapshotMeta;
 

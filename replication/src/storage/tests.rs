@@ -10,7 +10,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
 
 use super::*;
-use crate::types::{Entry, Proposal, Types};
+use crate::types::{Entry, Proposal};
 
 fn options() -> JournalOptions {
     let mut options = JournalOptions::new("/data");
