@@ -21,9 +21,11 @@ pub(crate) use embedded::{journal_options, settings as broker_settings};
 pub use error::Error;
 pub(crate) use lifecycle::runtime;
 pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal};
-pub use plan::check::{PlannedBean, PlannedFactory, ValidationReport};
+pub use plan::beans::PlannedBean;
+pub use plan::check::ValidationReport;
 #[cfg(feature = "testing")]
 pub(crate) use plan::defaults::{SAGA_DATABASE_KEY, saga_database_url};
+pub use plan::factories::PlannedFactory;
 #[cfg(feature = "testing")]
 pub(crate) use plan::factories::TEST_SCHEME;
 pub use plan::{ConfigNotice, PlannedListener};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use corriere_templates::MessageConverter;
 
+use super::instance::UpcastFn;
 use super::{BeanArgument, BeanBuildError, BeanConstructor, BeanRequest, BeanSettings};
 
 /// A bean type that `#[corriere::bean]` registers for use in `[beans.NAME] type = "…"`.
@@ -54,9 +55,6 @@ impl<T: MessageConverter> Upcast<dyn MessageConverter> for T {
         this
     }
 }
-
-/// A function that converts a bean of type `T` to the trait object type `I`. See [`Upcast::upcast`].
-pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;
 
 /// Detects at compile time whether `T` can be converted to the trait object type `I`.
 #[derive(Debug)]

@@ -2,12 +2,13 @@
 
 use std::any::{Any, type_name};
 use std::fmt;
+use std::sync::Arc;
 
 use corriere_templates::MessageConverter;
 use futures_core::future::BoxFuture;
 
 use super::close::Closer;
-use super::{Bean, BeanRequest, CloseKind, CloseResult, UpcastFn};
+use super::{Bean, BeanRequest, CloseKind, CloseResult};
 
 /// A type-erased bean. Holds a `Bean<T>` handle for each type `T` that the bean can be injected as.
 pub struct BeanInstance {
@@ -111,3 +112,6 @@ impl fmt::Debug for BeanInstance {
         f.debug_tuple("BeanInstance").field(&self.type_name).finish()
     }
 }
+
+/// A function that converts a bean of type `T` to the trait object type `I`. See [`Upcast::upcast`](super::Upcast::upcast).
+pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;

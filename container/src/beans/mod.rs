@@ -24,7 +24,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 pub use argument::BeanArgument;
-pub use bean_type::{BeanType, InterfaceProbe, NoInterface, Upcast, UpcastFn};
+pub use bean_type::{BeanType, InterfaceProbe, NoInterface, Upcast};
 pub use close::{
     CloseError, CloseKind, CloseOutput, CloseProbe, CloseResult, IntoCloseResult, NotAsync, SyncClose,
 };
@@ -34,7 +34,7 @@ pub use constructor::{
 };
 pub use error::{BeanBuildError, BeanError};
 pub(crate) use graph::{Dependency, Dependent, Node, Wiring, wire};
-pub use instance::BeanInstance;
+pub use instance::{BeanInstance, UpcastFn};
 pub(crate) use instantiate::{BeanDefinition, Source, instantiate, prepare};
 pub(crate) use names::default_bean_name;
 pub use registry::{BeanName, Beans};

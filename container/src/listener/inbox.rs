@@ -4,13 +4,13 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::client::SendCapture;
 use corriere_core::{Delivery, DiscardReason, Message, Session};
 use corriere_sql::sqlx::Pool;
 use corriere_sql::{Dialect, Driver, Inbox, InboxError, InboxTransaction, Outbox};
 use corriere_templates::requests;
 use parking_lot::Mutex;
 
+use super::unit_of_work::{SQLITE_WRITERS, SqliteWriter, UnitOfWork};
 use super::{Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, Outcome};
 use crate::beans::{Bean, BeanArgument, BeanRequest};
 
@@ -18,38 +18,11 @@ use crate::beans::{Bean, BeanArgument, BeanRequest};
 /// not count towards the redelivery limit, so an outage cannot dead-letter messages.
 pub(crate) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
 
-/// The session of each handler that holds the write lock of a SQLite database.
-static SQLITE_WRITERS: Mutex<Vec<(Session, Bean<Outbox>)>> = Mutex::new(Vec::new());
-
 /// The session of each handler that a SQLite writer may be waiting for, and the correlation id of its request.
 static RESPONDERS: Mutex<Vec<(Session, Arc<str>)>> = Mutex::new(Vec::new());
 
 /// How many callers of a request are examined. They form a cycle if a handler's task calls the same listener.
 const MAX_CALL_DEPTH: usize = 32;
-
-/// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
-/// back the transaction and discards the messages.
-#[derive(Debug)]
-pub(super) struct UnitOfWork {
-    /// `None` while a saga's method runs, because its `SagaCall` still changes the transaction.
-    transaction: Option<Box<dyn InboxTransaction>>,
-    sends: SendCapture,
-    outbox: Bean<Outbox>,
-    /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
-    /// handler has released a message, so the transaction must not commit.
-    redelivery_requests: u64,
-    _writer: Option<SqliteWriter>,
-}
-
-/// Lists a session in [`SQLITE_WRITERS`] until it is dropped.
-#[derive(Debug)]
-struct SqliteWriter(Session);
-
-impl Drop for SqliteWriter {
-    fn drop(&mut self) {
-        let _entry = SQLITE_WRITERS.lock().extract_if(.., |(session, _)| session.is_same(&self.0)).next();
-    }
-}
 
 /// Lists a session in [`RESPONDERS`] until it is dropped.
 pub(crate) struct Responder(Session);

@@ -22,10 +22,10 @@ pub struct Invocation {
     pub(crate) holds_key_locks: bool,
     /// The open database transaction, if the handler has an `Inbox` argument.
     #[cfg(feature = "sql")]
-    pub(super) unit_of_work: Option<super::inbox::UnitOfWork>,
+    pub(super) unit_of_work: Option<super::unit_of_work::UnitOfWork>,
     /// Set if the handler is a method of a saga.
     #[cfg(feature = "sql")]
-    pub(crate) saga: Option<Box<crate::saga::SagaContext>>,
+    pub(crate) saga: Option<Box<super::saga_context::SagaContext>>,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,

@@ -20,11 +20,16 @@ mod outcome;
 pub(crate) mod payload_types;
 mod probe;
 mod reply;
+pub mod returned;
+#[cfg(feature = "sql")]
+pub(crate) mod saga_context;
+mod thread;
+#[cfg(feature = "sql")]
+mod unit_of_work;
 #[cfg(feature = "validation")]
 mod valid;
 
 pub use batch::Batch;
-pub(crate) use blocking::ListenerThread;
 pub use blocking::call_blocking;
 pub use definition::{ListenerDef, ListenerRegistration};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
@@ -34,7 +39,7 @@ pub use futures_core::future::BoxFuture;
 pub use handler::{Handler, HandlerFn, IntoHandler, reject_type_id};
 pub use header::FromHeader;
 pub use invocation::Invocation;
-pub use outcome::{IntoOutcome, Outcome, returned};
+pub use outcome::{IntoOutcome, Outcome};
 pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{
     ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
@@ -44,3 +49,4 @@ pub use reply::{IntoReply, OutgoingReply, Reply};
 pub use valid::Valid;
 
 pub use crate::config::{AckMode, AckModeError, Concurrency, ConcurrencyError};
+pub(crate) use thread::ListenerThread;

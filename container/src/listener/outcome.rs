@@ -2,7 +2,7 @@
 
 use corriere_templates::MessageConverter;
 
-use super::{IntoListenerError, IntoReply, ListenerError, OutgoingReply};
+use super::{IntoListenerError, IntoReply, ListenerError, OutgoingReply, returned};
 
 /// The result of a handler invocation.
 #[derive(Debug)]
@@ -44,32 +44,6 @@ pub trait IntoOutcome<Kind> {
 
     /// Converts the return value into an outcome, encoding any reply with `converter`.
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome;
-}
-
-/// Marker types that select an [`IntoOutcome`] implementation.
-pub mod returned {
-    use std::marker::PhantomData;
-
-    /// Marks a return type that is not a `Result`.
-    #[derive(Clone, Copy, Debug)]
-    pub struct Plain<Kind>(PhantomData<Kind>);
-
-    /// Marks a return type that is a `Result`.
-    #[derive(Clone, Copy, Debug)]
-    pub struct Fallible<Kind>(PhantomData<Kind>);
-
-    /// Marker type that records whether a handler's error type is `Send`.
-    #[derive(Clone, Copy, Debug)]
-    pub enum Error<const IS_SEND: bool> {}
-
-    /// Marker type for a handler whose reply is a plain serializable value.
-    #[derive(Clone, Copy, Debug)]
-    pub enum Value {}
-
-    /// Marker type for a handler that returns a [`Reply`](crate::listener::Reply) or a `Message` rather than
-    /// a plain payload.
-    #[derive(Clone, Copy, Debug)]
-    pub enum Decorated {}
 }
 
 impl<T: IntoReply<Kind>, Kind> IntoOutcome<returned::Plain<Kind>> for T {

@@ -23,6 +23,8 @@ use super::settlement::{SessionState, Settlement, release_for, report};
 use super::settler::{Finished, Settler};
 use super::shared::Shared;
 use super::{DeliveryOutcome, span};
+#[cfg(feature = "sql")]
+use crate::listener::saga_context::SagaContext;
 use crate::listener::{AckMode, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply};
 use crate::middleware::Next;
 
@@ -98,7 +100,9 @@ pub(super) async fn handle(
             .on_thread(busy.thread.clone());
     #[cfg(feature = "sql")]
     if shared.listener.saga.is_some() {
-        invocation.saga = Some(Box::new(crate::saga::SagaContext::new(&shared.settings)));
+        let settings = &shared.settings;
+        let resolver = Arc::clone(&settings.destination_resolver);
+        invocation.saga = Some(Box::new(SagaContext::new(settings.destination.clone(), resolver)));
     }
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);

@@ -4,106 +4,25 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Destination, DiscardReason, Message, SendOptions};
+use corriere_core::{DiscardReason, Message, SendOptions};
 use corriere_sql::saga::{
     EARLY_MESSAGE_LIMIT, EventKind, Instance, MAX_DEFERRED_MESSAGES, SagaStore, Status, Step, has_waited,
     timeout_key,
 };
-use corriere_sql::{Inbox, InboxError, InboxTransaction, Outbox};
-use corriere_templates::DestinationResolver;
+use corriere_sql::{InboxError, InboxTransaction, Outbox};
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
 use corriere_templates::telemetry::{SPAN_TARGET, SendObservation};
-use parking_lot::Mutex;
 use tracing::{Instrument, Span, info_span};
 
 use super::state::{read_state, write_state};
 use super::{Saga, SagaState};
-use crate::beans::{Bean, BeanRequest};
 use crate::listener::inbox::begin_error;
+use crate::listener::saga_context::{SagaContext, SagaMethod, SagaRole, Target};
 use crate::listener::{BoxFuture, Disposition, Invocation, ListenerError, Outcome};
-use crate::listener_container::ContainerSettings;
 
 /// The time after which a message that reached an outdated program is delivered again.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
-
-/// A method of a saga.
-#[derive(Debug)]
-pub struct SagaMethod {
-    /// The name of the method.
-    pub name: &'static str,
-    /// The messages that the method receives.
-    pub role: SagaRole,
-    /// The queue that only this method consumes, if it has one. Timeouts arrive there. So do the held messages of a
-    /// topic, because publishing them again would reach the other subscribers too.
-    pub own_queue: Option<&'static str>,
-}
-
-impl SagaMethod {
-    /// The beans that each method needs. Like an `Inbox` argument, it lists the outbox second.
-    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
-
-    fn own_queue(&self) -> Option<Destination> {
-        Destination::queue(self.own_queue?).ok()
-    }
-}
-
-/// The messages that a method receives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SagaRole {
-    /// `#[start]`
-    Start,
-    /// `#[on]`
-    Event,
-    /// `#[on(after_completion)]`
-    EventOrLate,
-    /// `#[timeout]`
-    Timeout,
-}
-
-/// What an invocation of a saga's listener knows in addition to that of another listener.
-#[derive(Debug)]
-pub(crate) struct SagaContext {
-    /// The listener's destination.
-    destination: Destination,
-    resolver: Arc<dyn DestinationResolver>,
-    /// The step's transaction, until the method takes it as an `Inbox` argument. The mutex is never locked. It
-    /// exists only so that `Invocation` implements `Sync`.
-    pub(crate) inbox: Mutex<Option<Inbox>>,
-    /// The instance that a failure of this invocation concerns.
-    target: Option<Target>,
-}
-
-#[derive(Debug)]
-struct Target {
-    store: Bean<SagaStore>,
-    saga: &'static str,
-    method: &'static SagaMethod,
-    key: String,
-}
-
-impl SagaContext {
-    pub(crate) fn new(settings: &ContainerSettings) -> Self {
-        let (destination, resolver) =
-            (settings.destination.clone(), Arc::clone(&settings.destination_resolver));
-        Self { destination, resolver, inbox: Mutex::default(), target: None }
-    }
-
-    /// Returns the queue through which a held copy of `message` reaches `method` and nobody else.
-    fn return_queue(&self, method: &SagaMethod, message: &Message) -> Option<Destination> {
-        if self.destination.is_topic() {
-            return method.own_queue();
-        }
-        let queue = if self.destination.is_physical() {
-            &self.destination
-        } else {
-            // A broker that forwards a message can keep the sender's destination, which has other consumers.
-            let sent_to = message.headers().destination.as_ref();
-            sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
-        };
-        Destination::queue(queue.name()).ok()
-    }
-}
 
 /// The transaction around one call of a method of a saga.
 ///

@@ -17,13 +17,13 @@ use corriere_core::Message;
 use corriere_templates::{Carries, ConversionError, DestinationRef, MessageConverter};
 use serde::Serialize;
 
-pub(crate) use self::call::SagaContext;
-pub use self::call::{SagaCall, SagaMethod, SagaRole};
+pub use self::call::SagaCall;
 #[cfg(feature = "admin")]
 pub(crate) use self::managed::managed_sagas;
 #[cfg(feature = "testing")]
 pub(crate) use self::state::read_state;
 pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
+pub use crate::listener::saga_context::{SagaMethod, SagaRole};
 
 /// The actions of a saga's method. They take effect together with the new state when the method
 /// succeeds, and not at all if it fails.

@@ -1,5 +1,6 @@
 //! Collects an application's bean definitions before any bean is created.
 
+use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::ConnectionFactory;
@@ -8,7 +9,6 @@ use corriere_templates::{
     CompositeConverter, ConverterType, JmsTemplate, JmsTemplateBuilder, MessageConverter,
 };
 
-use super::check::PlannedBean;
 use super::converters::ConverterSettings;
 use super::type_names::check_type_name;
 use crate::beans::{
@@ -395,5 +395,21 @@ fn bean_type(
             }
             Err(first.into_iter().chain(found).flat_map(BeanType::provided_types).collect())
         }
+    }
+}
+
+/// A bean in a [`ValidationReport`](super::check::ValidationReport).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlannedBean {
+    /// The bean name.
+    pub name: String,
+    /// The Rust type name.
+    pub type_name: &'static str,
+}
+
+impl fmt::Display for PlannedBean {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}`: {}", self.name, self.type_name)
     }
 }

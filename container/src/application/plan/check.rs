@@ -6,6 +6,8 @@ use std::process::ExitCode;
 
 use parking_lot::Mutex;
 
+use super::beans::PlannedBean;
+use super::factories::PlannedFactory;
 use super::{ConfigNotice, PlannedListener};
 use crate::config::EffectiveConfig;
 
@@ -50,38 +52,6 @@ impl fmt::Display for ValidationReport {
         connection_factories.iter().try_for_each(|factory| writeln!(f, "# {factory}"))?;
         writeln!(f, "\n# Beans, in creation order.\n")?;
         beans.iter().try_for_each(|bean| writeln!(f, "# {bean}"))
-    }
-}
-
-/// A connection factory in a [`ValidationReport`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PlannedFactory {
-    /// The bean name.
-    pub name: String,
-    /// The broker URL, without options and with secrets masked.
-    pub url: String,
-}
-
-impl fmt::Display for PlannedFactory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}`: {}", self.name, self.url)
-    }
-}
-
-/// A bean in a [`ValidationReport`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PlannedBean {
-    /// The bean name.
-    pub name: String,
-    /// The Rust type name.
-    pub type_name: &'static str,
-}
-
-impl fmt::Display for PlannedBean {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}`: {}", self.name, self.type_name)
     }
 }
 

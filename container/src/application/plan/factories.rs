@@ -1,6 +1,7 @@
 //! Builds and validates the application's connection factories.
 
 use std::borrow::Cow;
+use std::fmt;
 
 use corriere_core::broker_url::split_options;
 use corriere_core::error::UrlError;
@@ -9,7 +10,6 @@ use corriere_core::url_option::UrlOptionError;
 use corriere_core::{ConnectionFactory, Error};
 
 use super::PlanInputs;
-use super::check::PlannedFactory;
 use crate::config::{
     ConfigError, ConfigErrors, Configuration, ConnectionFactoryConfig, EffectiveConfig, Location, MASK,
     Preset, Setting, mask_passwords, unknown_name,
@@ -282,6 +282,22 @@ fn redacted_reason(error: &Error) -> String {
             format!(" (option `{option}` must be {expected})")
         }
         _ => String::new(),
+    }
+}
+
+/// A connection factory in a [`ValidationReport`](super::check::ValidationReport).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PlannedFactory {
+    /// The bean name.
+    pub name: String,
+    /// The broker URL, without options and with secrets masked.
+    pub url: String,
+}
+
+impl fmt::Display for PlannedFactory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}`: {}", self.name, self.url)
     }
 }
 

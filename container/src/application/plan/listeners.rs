@@ -333,4 +333,32 @@ impl Planner<'_> {
         });
         None
     }
+
+    /// Checks that listeners with the same client id can share one connection, and that their subscriptions
+    /// have different names.
+    pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
+        let (mut first_of_client, mut subscribers) = (HashMap::new(), HashMap::new());
+        for PlannedListener { listener, settings, .. } in listeners {
+            let (factory, subscription) = (&settings.factory, &settings.subscription);
+            let Some(client_id) = factory.client_id() else { continue };
+            let client = (factory.url(), client_id);
+            let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));
+            let (other, key, expected) = if !first_factory.is_same(factory) {
+                let expected = "the same connection factory for both listeners, or another `client_id`";
+                (first, "connection_factory", expected)
+            } else if let Some(name) = subscription.durable_name()
+                && let Some(other) = subscribers.insert((client, name), listener.id)
+            {
+                let expected = "a unique `subscription`, because a subscription has only one consumer";
+                (other, "subscription", expected)
+            } else {
+                continue;
+            };
+            self.problems.push(ConfigError::Value {
+                location: in_definition(listener, key),
+                found: format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
+                expected: expected.to_owned(),
+            });
+        }
+    }
 }

@@ -1,13 +1,11 @@
 //! Resolves each listener's durable or shared subscription, including its client id.
 
-use std::collections::HashMap;
-
 use corriere_core::Destination;
 use corriere_core::client::validate_name;
 use corriere_core::provider::SubscriptionKind;
 
+use super::Planner;
 use super::factories::NamedFactory;
-use super::{PlannedListener, Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig, Setting};
 use crate::listener::ListenerDef;
 
@@ -96,33 +94,5 @@ impl Planner<'_> {
         };
         let kind = SubscriptionKind::Durable(name.value.into());
         is_valid.then_some(Some(NamedSubscription { kind, client_id: Some(client_id) }))
-    }
-
-    /// Checks that listeners with the same client id can share one connection, and that their subscriptions
-    /// have different names.
-    pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
-        let (mut first_of_client, mut subscribers) = (HashMap::new(), HashMap::new());
-        for PlannedListener { listener, settings, .. } in listeners {
-            let (factory, subscription) = (&settings.factory, &settings.subscription);
-            let Some(client_id) = factory.client_id() else { continue };
-            let client = (factory.url(), client_id);
-            let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));
-            let (other, key, expected) = if !first_factory.is_same(factory) {
-                let expected = "the same connection factory for both listeners, or another `client_id`";
-                (first, "connection_factory", expected)
-            } else if let Some(name) = subscription.durable_name()
-                && let Some(other) = subscribers.insert((client, name), listener.id)
-            {
-                let expected = "a unique `subscription`, because a subscription has only one consumer";
-                (other, "subscription", expected)
-            } else {
-                continue;
-            };
-            self.problems.push(ConfigError::Value {
-                location: in_definition(listener, key),
-                found: format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
-                expected: expected.to_owned(),
-            });
-        }
     }
 }
