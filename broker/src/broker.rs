@@ -11,15 +11,15 @@ use corriere_core::{Clock, Destination, DestinationKind, Xid};
 use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use tokio::runtime::Handle;
 
-use crate::admin::stats::DestinationStats;
-use crate::admin::status::{
-    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
-};
-use crate::admin::subscriptions::DurableSubscription;
-use crate::admin::{QueueCursor, QueueError, QueueHandle};
+use crate::admin::{QueueCursor, QueueError, QueueHandle, job_senders};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
+use crate::status::stats::DestinationStats;
+use crate::status::subscriptions::DurableSubscription;
+use crate::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
+};
 use crate::validation::InvalidSetting;
 use crate::vm::VmConnection;
 
@@ -384,6 +384,7 @@ impl Provider for Broker {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        job_senders::charge_once(&self.0, &options);
         // No users can be configured yet, so any credentials are accepted, as in ActiveMQ.
         let key = self.0.connect(options, sink)?;
         Ok(Arc::new(VmConnection::new(Arc::clone(&self.0), key)))

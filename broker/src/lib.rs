@@ -11,22 +11,24 @@ mod internal;
 #[doc(hidden)]
 pub mod machine;
 mod policy;
+mod routing;
 mod runtime;
 mod schedule_guard;
+mod status;
 mod validation;
 mod vm;
 
-pub use admin::operation_counts::OperationCounts;
-pub use admin::stats::DestinationStats;
-pub use admin::status::{
-    BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,
-    MessageState, Resolution, WaitReason,
-};
-pub use admin::subscriptions::DurableSubscription;
 pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
 pub use broker::{Broker, StartError};
 pub use config::BrokerConfig;
 pub use forwarding::ForwardRule;
 pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
 pub use schedule_guard::ScheduleGuard;
+pub use status::operation_counts::OperationCounts;
+pub use status::stats::DestinationStats;
+pub use status::subscriptions::DurableSubscription;
+pub use status::{
+    BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,
+    MessageState, Resolution, WaitReason,
+};
 pub use validation::InvalidSetting;

@@ -12,7 +12,11 @@ use corriere_store::fs::{
 use super::error::OpenError;
 use super::format::STORE_VERSION;
 use super::format::batch::MAX_SEGMENT_BYTES;
-use super::replacement::Replacement;
+
+/// The path of the checkpoint file, relative to the store's directory.
+pub const CHECKPOINT_PATH: &str = "kr-store/state";
+/// The subdirectory that holds the segments and the large message files.
+pub const JOURNAL_DIRECTORY: &str = "journal";
 
 /// The start of the name of the empty file that records a directory's [`STORE_VERSION`]. Unlike contents, a name
 /// cannot be torn and needs no space.
@@ -49,11 +53,6 @@ impl Directory {
     /// Returns the path of the repair-in-progress marker file.
     pub(crate) fn repair_marker(&self) -> PathBuf {
         self.root.join("unfinished-repair")
-    }
-
-    /// Returns the replacement of this store with a backup.
-    pub(crate) fn restoration<'a>(&'a self, files: &'a dyn FileSystem) -> Replacement<'a> {
-        Replacement::new(files, &self.root, "unfinished-restore")
     }
 
     /// Fails if a newer version has written to this directory. Call this before anything is written, even the lock.

@@ -22,6 +22,7 @@ mod recovery;
 mod replacement;
 #[doc(hidden)]
 pub mod replica;
+mod restore;
 mod segments;
 mod status;
 mod store;
@@ -33,4 +34,6 @@ mod write;
 pub use attempts::{AttemptsFile, InFlight};
 pub use error::OpenError;
 pub use options::JournalOptions;
+#[doc(hidden)]
+pub use restore::{RestoreError, restore};
 pub use store::JournalStore;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use corriere_store::fs::{FileSystem, OpenMode};
 
 use super::directory::Directory;
-use super::replica::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
+use crate::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 
 const REMOVING_MARKER: &str = "removing-old-store";
 /// The marker of the second step.
@@ -153,4 +153,11 @@ pub fn store_directories(root: &Path) -> [PathBuf; 2] {
     let mut checkpoint = root.join(CHECKPOINT_PATH);
     checkpoint.pop();
     [root.join(JOURNAL_DIRECTORY), checkpoint]
+}
+
+impl Directory {
+    /// Returns the replacement of this store with a backup.
+    pub(crate) fn restoration<'a>(&'a self, files: &'a dyn FileSystem) -> Replacement<'a> {
+        Replacement::new(files, self.root(), "unfinished-restore")
+    }
 }

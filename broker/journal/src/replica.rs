@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::directory::Directory;
+pub use super::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 use super::error::OpenError;
 use super::format::change::Change;
 use super::format::lsn::Lsn;
@@ -19,10 +20,6 @@ use corriere_store::{StoreError, StoreOperation};
 
 use super::write::submission::Submission;
 
-/// The path of the checkpoint file, relative to the store's directory.
-pub const CHECKPOINT_PATH: &str = "kr-store/state";
-/// The subdirectory that holds the segments and the large message files.
-pub const JOURNAL_DIRECTORY: &str = "journal";
 /// The subdirectory that holds the Raft log. A store that has it must not be opened by a single broker.
 pub const REPLICATION_DIRECTORY: &str = "replication";
 

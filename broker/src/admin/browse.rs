@@ -8,9 +8,9 @@ use corriere_core::{Message, Value};
 use corriere_store::{Recipient, StoreError, StoredId};
 use tokio::sync::oneshot;
 
-use crate::admin::status::MessageState;
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
 use crate::runtime::BrokerRuntime;
+use crate::status::MessageState;
 
 /// Maximum number of messages fetched per acquisition of the broker lock.
 const PAGE_SIZE: usize = 256;

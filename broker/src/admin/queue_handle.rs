@@ -11,11 +11,11 @@ use corriere_core::{Destination, Message};
 use corriere_store::{LifetimeStats, Recipient};
 
 use super::browse::{PendingMessage, QueueCursor};
-use crate::admin::operation_counts::OperationCounts;
-use crate::admin::stats::DestinationStats;
 use crate::internal;
 use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
 use crate::runtime::BrokerRuntime;
+use crate::status::operation_counts::OperationCounts;
+use crate::status::stats::DestinationStats;
 
 /// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in bytes, but
 /// always contains at least one message.

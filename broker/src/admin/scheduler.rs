@@ -9,10 +9,10 @@ use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 use super::{QueueCursor, QueueError, QueueHandle};
-use crate::admin::operation_counts::OperationCounts;
 use crate::internal;
 use crate::machine::{AdminAction, Machine, job};
 use crate::runtime::BrokerRuntime;
+use crate::status::operation_counts::OperationCounts;
 
 /// Starts executing `request`, which was parsed from `message`. The receipt resolves when the request is
 /// complete.

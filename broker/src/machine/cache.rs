@@ -12,13 +12,12 @@ use corriere_core::collections::LookupMap;
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_store::{RecoveredMessage, StoredId, readdress};
+use corriere_store::{RecoveredMessage, StoredId, job_id, readdress};
 use hashlink::DefaultHashBuilder;
 
 use super::allowances::Allowances;
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
-use super::scheduler::job;
 use super::usage::UsageToken;
 
 /// Sentinel expiration time for messages that never expire.
@@ -353,7 +352,7 @@ impl MessageCache {
             priority: headers.priority,
             is_persistent: headers.is_persistent(),
             spill: SpillState::Absent,
-            job_key: job::key_of(&body.message).unwrap_or(0),
+            job_key: job_id::key_of(&body.message).unwrap_or(0),
             body: Some(body),
         })
     }

@@ -12,7 +12,7 @@ use corriere_store::{
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
-use crate::admin::operation_counts::OperationCounts;
+use crate::status::operation_counts::OperationCounts;
 
 /// An event for the machine to process.
 #[derive(Debug)]
@@ -288,7 +288,7 @@ pub enum AdminRequest {
     /// Pauses (`true`) or resumes the dispatch of a queue's messages.
     SetPaused(Destination, bool),
     /// Completes or forgets an in-doubt XA branch.
-    ResolveBranch(corriere_core::Xid, crate::admin::status::Resolution),
+    ResolveBranch(corriere_core::Xid, crate::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.
     DeleteSubscription(SubscriptionName),
     /// Gives an inactive durable subscription the second name, which must be unused.

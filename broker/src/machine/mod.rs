@@ -16,7 +16,6 @@ mod clients;
 mod context;
 mod continuation;
 mod destinations;
-mod dispatch_marks;
 mod errors;
 mod footprint;
 mod handlers;

@@ -9,10 +9,10 @@ use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
 use super::cache::MessageCache;
 use super::clients::Clients;
+use super::clients::dispatch_marks::DispatchMarks;
 use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
-use super::dispatch_marks::DispatchMarks;
 use super::ids::{ConnectionKey, transaction_key};
 use super::mailboxes::Mailboxes;
 use super::paging::Pager;
@@ -26,10 +26,10 @@ use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
 use super::warnings::Warnings;
-use crate::admin::stats::DestinationStats;
-use crate::admin::subscriptions::DurableSubscription;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
+use crate::status::stats::DestinationStats;
+use crate::status::subscriptions::DurableSubscription;
 
 /// The state machine that implements a broker's delivery logic.
 ///

@@ -24,7 +24,7 @@ use super::ids::{
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
 use super::unsettled::UncommittedShare;
-use crate::admin::status::{BranchState, BranchStatus};
+use crate::status::{BranchState, BranchStatus};
 
 /// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
 const MAX_XID_PART_BYTES: usize = 64;

@@ -20,7 +20,7 @@ use super::ids::{ConsumerKey, EntryKey, Position, QueueKey, RequestId};
 use super::queue::Entry;
 use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
-use crate::admin::operation_counts::OperationCounts;
+use crate::status::operation_counts::OperationCounts;
 
 /// How long to wait before retrying dead-letter moves that the store rejected. The retry happens even if the
 /// store has not reported free space.

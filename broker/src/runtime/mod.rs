@@ -11,7 +11,6 @@ mod ages;
 mod effect_queue;
 mod effects;
 mod executor;
-mod job_senders;
 mod pending;
 mod recorder;
 mod records;
@@ -27,7 +26,8 @@ use std::thread;
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
-use corriere_core::{Clock, Destination, Timestamp};
+use corriere_core::quota::Ledger;
+use corriere_core::{Clock, Destination, Message, Timestamp};
 use corriere_store::{
     Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
     ScanRange, StoreError, StoreEvent, StoredId,
@@ -38,11 +38,11 @@ use tokio::sync::{Notify, oneshot, watch};
 use tracing::span::EnteredSpan;
 
 use self::spill::SpillStore;
-use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
-use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
+use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Location, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
+use crate::status::operation_counts::OperationCounts;
 use state::{State, StoreState};
 use work::Work;
 
@@ -75,8 +75,8 @@ pub(crate) struct BrokerRuntime {
     shutdown_progress: Condvar,
     /// The fatal error, if the broker has failed.
     failure: watch::Sender<Option<ProviderError>>,
-    /// Starts the task in [`job_senders`].
-    job_senders: Once,
+    /// Starts the task in `admin::job_senders`.
+    pub(crate) job_senders: Once,
     /// Held by the task in [`ages`].
     age_probes: Arc<tokio::sync::Mutex<()>>,
     /// Weak reference for store callbacks, which must not keep the broker alive.
@@ -280,16 +280,23 @@ impl BrokerRuntime {
         read(&self.lock().machine)
     }
 
+    /// Charges a recovered scheduled message to its sender, unless the broker has stopped.
+    pub(crate) fn charge_recovered_job(&self, ledger: &Ledger, location: Location, job: &Message) {
+        let mut state = self.lock();
+        if state.stopped.is_none() {
+            state.machine.charge_recovered_job(ledger, location, job);
+        }
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.lock().stopped.is_some()
+    }
+
     pub(crate) fn connect(
         &self,
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<ConnectionKey, ProviderError> {
-        if let Some(ledger) = options.peer.as_ref().and_then(|peer| peer.account.as_ref()?.ledger())
-            && let Some(runtime) = self.weak_self.upgrade()
-        {
-            self.job_senders.call_once(|| self.spawn(job_senders::charge(runtime, ledger.clone())));
-        }
         let mut state = self.lock();
         let (connection, input) = state.add_connection(options, sink)?;
         self.step(&mut state, input);

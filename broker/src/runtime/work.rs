@@ -7,10 +7,10 @@ use corriere_core::{Destination, Message};
 use corriere_store::{ScanRange, StoreError, StoredId, WriteBatch};
 use tokio::sync::oneshot;
 
-use crate::admin::operation_counts::OperationCounts;
 use crate::machine::{
     BatchId, ConnectionKey, Discard, FlowWarning, PageKey, QuarantinedMessage, SpillRequest,
 };
+use crate::status::operation_counts::OperationCounts;
 
 type Outcome = Result<Confirmation, ProviderError>;
 type AdminResult = Result<OperationCounts, ProviderError>;

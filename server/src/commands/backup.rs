@@ -111,7 +111,7 @@ impl Restore {
         }
         let files: Arc<dyn FileSystem> = Arc::new(Disk);
         let input = BufReader::new(progress("Restoring", length).wrap_read(input));
-        let messages = backup::restore(&files, input, &directory).with_context(failure)?;
+        let messages = corriere_journal::restore(&files, input, &directory).with_context(failure)?;
         terminal.print(
             &json!({ "messages": messages, "directory": directory }),
             format!("Restored {messages} stored message(s) to {}.", directory.display()),

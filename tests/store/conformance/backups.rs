@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_journal::JournalStore;
-use corriere_journal::backup::restore;
+use corriere_journal::{JournalStore, restore};
 use corriere_store::fs::{Disk, FileSystem};
 
 use crate::conformance::contents::{assert_contents, write_history};

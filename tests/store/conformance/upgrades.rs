@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use corriere_core::{Destination, Message};
-use corriere_journal::backup::restore;
-use corriere_journal::{JournalOptions, JournalStore, inspect};
+use corriere_journal::{JournalOptions, JournalStore, inspect, restore};
 use corriere_replication::{ClusterClient, Member, Node, Options};
 use corriere_store::fs::{Disk, FileSystem};
 use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};

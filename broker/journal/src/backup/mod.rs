@@ -1,10 +1,9 @@
-//! Online backups of a journal, and their restoration.
+//! Online backups of a journal.
 //!
 //! A backup is the [`Export`] that a replica's snapshot also consists of, as one stream of bytes. See
 //! `docs/journal-format.md` for its layout.
 
-mod reader;
-mod restore;
+pub(crate) mod reader;
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,14 +14,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::reader::check;
-pub use self::restore::{RestoreError, restore};
 use corriere_store::fs::{FileSystem, OpenMode};
 use corriere_store::{Backup, StoreError};
 
 use super::attempts::InFlight;
 use super::dir_lock::DirLock;
 use super::format::STORE_VERSION;
-use super::replica::{CHECKPOINT_PATH, Export, JOURNAL_DIRECTORY};
+use super::replica::Export;
+use crate::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 
 const MAGIC: &[u8; 16] = b"corriere backup\n";
 const ATTEMPTS_PATH: &str = "attempts";

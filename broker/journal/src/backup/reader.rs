@@ -3,9 +3,9 @@
 use std::io::{self, Read};
 
 use super::{ATTEMPTS_PATH, CHUNK_BYTES, MAGIC, MAX_PADDED_SEGMENTS};
+use crate::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 use crate::format::STORE_VERSION;
 use crate::format::batch::MAX_SEGMENT_BYTES;
-use crate::replica::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 
 /// Reads a backup to its end, and checks its structure and its checksum.
 ///
@@ -20,24 +20,24 @@ pub fn check(input: impl Read) -> io::Result<()> {
 }
 
 /// A file in a backup.
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// The path within a store's directory.
-    pub(super) path: String,
+    pub(crate) path: String,
     /// The number of bytes in the backup. The rest of the file is zeros.
-    pub(super) stored: u64,
-    pub(super) length: u64,
-    pub(super) is_segment: bool,
+    pub(crate) stored: u64,
+    pub(crate) length: u64,
+    pub(crate) is_segment: bool,
 }
 
 /// Call [`Reader::read_contents`] after each [`Reader::next_entry`]. Nothing is verified until that returns `None`.
-pub(super) struct Reader<R> {
+pub(crate) struct Reader<R> {
     input: R,
     checksum: u32,
     padded_segments: usize,
 }
 
 impl<R: Read> Reader<R> {
-    pub(super) fn new(input: R) -> io::Result<Self> {
+    pub(crate) fn new(input: R) -> io::Result<Self> {
         let mut reader = Self { input, checksum: 0, padded_segments: 0 };
         let magic: [u8; 16] = reader.array()?;
         if magic != *MAGIC {
@@ -54,7 +54,7 @@ impl<R: Read> Reader<R> {
         Ok(reader)
     }
 
-    pub(super) fn next_entry(&mut self) -> io::Result<Option<Entry>> {
+    pub(crate) fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let [path_bytes] = self.array::<1>()?;
         if path_bytes == 0 {
             return self.read_end().map(|()| None);
@@ -84,7 +84,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// Passes each chunk of the file to `write`, with its offset.
-    pub(super) fn read_contents(
+    pub(crate) fn read_contents(
         &mut self,
         entry: &Entry,
         mut write: impl FnMut(&[u8], u64) -> io::Result<()>,

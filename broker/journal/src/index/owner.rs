@@ -51,6 +51,16 @@ impl Owner {
             Self::Subscription { name, .. } => Recipient::Subscription(name.clone()),
         }
     }
+
+    /// Returns the estimated size in a checkpoint, in bytes.
+    pub(super) fn estimated_size(&self) -> u64 {
+        match self {
+            Self::Queue(destination) => size_estimate::of_queue(destination),
+            Self::Subscription { name, topic, selector, .. } => {
+                size_estimate::of_subscription(name, topic, selector.as_deref())
+            }
+        }
+    }
 }
 
 impl fmt::Display for Owner {
@@ -97,7 +107,7 @@ impl Queue {
 impl Index {
     /// Adds a queue or subscription to the index without marking it dirty for the next checkpoint.
     pub(super) fn restore_queue(&mut self, number: u32, owner: Owner, state: QueueState) {
-        self.size.others += size_estimate::of_owner(&owner);
+        self.size.others += owner.estimated_size();
         match &owner {
             Owner::Queue(destination) => drop(self.queue_numbers.insert(destination.clone(), number)),
             Owner::Subscription { name, .. } => {
@@ -228,7 +238,7 @@ impl Index {
         };
         let Some(number) = number else { return };
         if let Some(queue) = self.queues.remove(&number) {
-            self.size.others -= size_estimate::of_owner(&queue.owner);
+            self.size.others -= queue.owner.estimated_size();
             self.orphans.push(queue.messages);
         }
         self.pages.overlapping(number, 0..=u64::MAX).into_iter().for_each(|key| self.remove_page(key));

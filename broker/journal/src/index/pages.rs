@@ -101,6 +101,11 @@ impl Page {
     pub(crate) fn pins(&self) -> impl Iterator<Item = Lsn> {
         self.segments.iter().map(|(base, _)| *base).chain([self.lsn])
     }
+
+    /// Returns the estimated size in a checkpoint, in bytes.
+    pub(super) fn estimated_size(&self) -> u64 {
+        size_estimate::PAGE_BYTES + size_estimate::PAGE_SEGMENT_BYTES * self.segments.len() as u64
+    }
 }
 
 impl IndexPage {
@@ -377,7 +382,7 @@ impl Index {
 
     pub(super) fn insert_page(&mut self, key: PageKey, page: Page) {
         page.pins().for_each(|lsn| self.adjust_live_count(lsn, 1));
-        self.size.others += size_estimate::of_page(&page);
+        self.size.others += page.estimated_size();
         self.pages.messages += page.count();
         self.pages.summaries.insert(key, page);
     }
@@ -385,7 +390,7 @@ impl Index {
     pub(super) fn remove_page(&mut self, key: PageKey) {
         let Some(page) = self.pages.summaries.remove(&key) else { return };
         page.pins().for_each(|lsn| self.adjust_live_count(lsn, -1));
-        self.size.others -= size_estimate::of_page(&page);
+        self.size.others -= page.estimated_size();
         self.pages.messages -= page.count();
         self.pages.take_cached(|cached| cached.key() == key);
         self.pages.excerpts.remove(&key);

@@ -4,7 +4,7 @@ use corriere_core::Destination;
 use corriere_store::producers::Sequences;
 use corriere_store::{StoreTransaction, SubscriptionName};
 
-use super::{Operation, Owner, Page, Reference};
+use super::{Operation, Reference};
 use crate::format::change::{AppendMeta, Change};
 
 /// The estimated size, in bytes, of index data when stored as rows in the checkpoint database.
@@ -34,12 +34,8 @@ pub(super) fn of_reference(reference: &Reference) -> u64 {
 
 /// Size in bytes that the summary of one index page occupies in the checkpoint, excluding its variable-length
 /// list of segments.
-const PAGE_BYTES: u64 = ROW_OVERHEAD_BYTES + 225;
+pub(super) const PAGE_BYTES: u64 = ROW_OVERHEAD_BYTES + 225;
 pub(super) const PAGE_SEGMENT_BYTES: u64 = 16;
-
-pub(super) fn of_page(page: &Page) -> u64 {
-    PAGE_BYTES + PAGE_SEGMENT_BYTES * page.segments.len() as u64
-}
 
 /// Checkpoint space needed when a delivery state update loads a paged-out index entry back into memory. The
 /// row size is doubled, because insertions into the middle of a table leave redb's pages half full.
@@ -52,20 +48,11 @@ pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }
 
-pub(super) fn of_owner(owner: &Owner) -> u64 {
-    match owner {
-        Owner::Queue(destination) => of_queue(destination),
-        Owner::Subscription { name, topic, selector, .. } => {
-            of_subscription(name, topic, selector.as_deref())
-        }
-    }
-}
-
-fn of_subscription(name: &SubscriptionName, topic: &Destination, selector: Option<&str>) -> u64 {
+pub(super) fn of_subscription(name: &SubscriptionName, topic: &Destination, selector: Option<&str>) -> u64 {
     of_queue(topic) + 24 + (selector.map_or(0, str::len) + name.client_id.len() + name.name.len()) as u64
 }
 
-fn of_queue(destination: &Destination) -> u64 {
+pub(super) fn of_queue(destination: &Destination) -> u64 {
     // The `queue://` and `topic://` prefixes have the same length.
     ROW_OVERHEAD_BYTES + 4 + 32 + 8 + destination.name().len() as u64
 }

@@ -21,15 +21,15 @@ use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestam
 use corriere_store::StoredId;
 
 use super::credit::ExplicitCredit;
-use crate::admin::status::ConsumerStatus;
+use super::dispatch_marks::DispatchMarks;
 use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::destinations::Destinations;
-use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
 use crate::machine::sequence_map::SequenceMap;
 use crate::machine::usage::UsageToken;
+use crate::status::ConsumerStatus;
 
 /// The most deliveries that one search skips. Skipping them costs about as much as settling one.
 const MAX_SKIPPED: usize = 64;

@@ -3,6 +3,7 @@
 mod browser;
 mod consumer;
 mod credit;
+pub(super) mod dispatch_marks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
 use super::unsettled::{UncommittedCount, UncommittedShare, max_unsettled};
-use crate::admin::status::ConnectionStatus;
+use crate::status::ConnectionStatus;
 use credit::ExplicitCredit;
 
 #[derive(Debug, Default)]

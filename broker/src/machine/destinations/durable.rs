@@ -20,10 +20,10 @@ use corriere_store::{RecoveredSubscription, SubscriptionName};
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
 use super::topic::Filter;
-use crate::admin::subscriptions::DurableSubscription;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
+use crate::status::subscriptions::DurableSubscription;
 
 #[derive(Debug)]
 pub(crate) struct Durable {

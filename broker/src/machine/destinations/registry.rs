@@ -15,7 +15,6 @@ use super::bindings::{Binding, Bindings};
 use super::selection::Selection;
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
-use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
 use crate::machine::budget::{ATTACH_COST, COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, NAME_COST, WorkBudget};
@@ -25,6 +24,7 @@ use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
+use crate::status::stats::DestinationStats;
 
 /// Where the search for the queues of a wildcard consumer continues. The default is the beginning.
 #[derive(Debug, Default)]

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Message, Selector};
 
-use crate::admin::stats::DestinationStats;
 use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::ids::{ConnectionKey, QueueKey};
 use crate::machine::queue::Policy;
 use crate::machine::usage::Usage;
+use crate::status::stats::DestinationStats;
 
 #[derive(Debug)]
 pub(super) struct Topic {

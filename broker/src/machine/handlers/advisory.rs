@@ -8,7 +8,6 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
 use corriere_store::EnqueueReason;
 
-use crate::admin::status::ConnectionStatus;
 use crate::internal::{is_internal, public_name};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
 use crate::machine::errors::Expected;
@@ -16,6 +15,7 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, Que
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
+use crate::status::ConnectionStatus;
 
 /// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow
 /// control, so only this limit bounds their memory.

@@ -9,15 +9,15 @@ use std::mem::discriminant;
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::{Destination, Timestamp};
 
-use crate::admin::status::{
-    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
-};
 use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::queue::{AgeProbe, Queue};
 use crate::machine::state::Machine;
+use crate::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
+};
 
 /// What the blocked sends and the transactions hold up. It is collected once for all destinations.
 #[derive(Debug)]

@@ -10,7 +10,6 @@ use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 use corriere_store::{EnqueueReason, RemoveReason};
 
-use crate::admin::status::{BranchState, Resolution};
 use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -21,6 +20,7 @@ use crate::machine::settlements::{BranchListing, Commit, Rollback, STORE, Task, 
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
+use crate::status::{BranchState, Resolution};
 
 /// The most acknowledgements that a rollback sorts. More are undone in the order in which they were made.
 const MAX_SORTED_ACKS: usize = 16_384;

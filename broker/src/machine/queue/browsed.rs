@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Message, Timestamp};
 
-use crate::admin::status::MessageState;
 use crate::machine::ids::Location;
+use crate::status::MessageState;
 
 /// A queued message returned by a browse query.
 #[derive(Clone, Debug)]

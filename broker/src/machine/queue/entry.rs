@@ -8,10 +8,10 @@ use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
 use corriere_store::{Attempt, DeliveryState, RecoveredMessage};
 
 use super::groups::{GroupKey, Hold};
-use crate::admin::status::MessageState;
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::ids::{EntryKey, Target};
 use crate::machine::timers::{Timer, Timers};
+use crate::status::MessageState;
 
 /// The minimum delay before a message is dispatched again after an `AckKind::Undeliverable` ack, for example
 /// because it could not be encoded for the consumer.

@@ -44,9 +44,9 @@ use super::cache::MessageRef;
 use super::errors::Expected;
 use super::ids::{ConsumerKey, Location, Position, QueueKey, Target, TopicKey};
 use super::usage::Usage;
-use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::policy::FullPolicy;
+use crate::status::stats::DestinationStats;
 
 #[derive(Debug)]
 pub(crate) enum QueueKind {

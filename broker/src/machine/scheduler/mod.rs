@@ -14,8 +14,8 @@ use super::cache::RoutedMessage;
 use super::ids::{EntryKey, Location, QueueKey};
 use super::queue::BrowsedMessage;
 use super::usage::UsageToken;
-use crate::admin::status::MessageState;
 use crate::config::BrokerConfig;
+use crate::status::MessageState;
 
 /// A job whose id has the hash that a search asked for. The caller must compare the id itself.
 #[derive(Debug)]

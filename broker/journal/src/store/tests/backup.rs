@@ -1,7 +1,8 @@
 //! Tests of backups and their restoration.
 
 use super::*;
-use crate::backup::{RestoreError, check, restore};
+use crate::backup::check;
+use crate::{RestoreError, restore};
 
 /// Returns a store with the messages `ids`. Every fifth one has a file of its own.
 fn store_with(ids: std::ops::RangeInclusive<u64>) -> TestStore {

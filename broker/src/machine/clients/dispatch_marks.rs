@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_store::{DispatchMark, StoredId};
 
-use super::clients::Clients;
-use super::ids::{BatchId, ConsumerKey};
+use super::Clients;
+use crate::machine::ids::{BatchId, ConsumerKey};
 
 const BLOCK_IDS: u64 = u128::BITS as u64;
 

@@ -9,12 +9,12 @@ use corriere_store::fs::{FileSystem, OpenMode, fill_with_zeros};
 use corriere_store::{Completion, MessageStore, StoreError, StoreOperation};
 use thiserror::Error;
 
-use super::reader::Reader;
-use crate::directory::Directory;
-use crate::inspect::{self, InspectError};
+use crate::backup::reader::Reader;
+use crate::directory::{CHECKPOINT_PATH, Directory};
+use crate::inspect::InspectError;
 use crate::replacement::Replacement;
-use crate::replica::{CHECKPOINT_PATH, REPLICATION_DIRECTORY};
-use crate::{JournalOptions, JournalStore, OpenError};
+use crate::replica::REPLICATION_DIRECTORY;
+use crate::{JournalOptions, JournalStore, OpenError, inspect};
 
 /// The reason why a backup was not restored.
 #[derive(Debug, Error)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_core::{Destination, Selector};
 use corriere_store::LifetimeStats;
 
-use crate::admin::stats::DestinationStats;
+use super::stats::DestinationStats;
 
 /// A snapshot of a durable subscription and its statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,5 +1,9 @@
 //! Snapshots of the broker's state, for monitoring.
 
+pub(crate) mod operation_counts;
+pub(crate) mod stats;
+pub(crate) mod subscriptions;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +11,7 @@ use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
 use corriere_store::DiskUsage;
 
-use crate::admin::stats::DestinationStats;
+use self::stats::DestinationStats;
 
 /// A consistent snapshot of the broker and its destinations.
 #[derive(Clone, Debug)]
