@@ -13,10 +13,10 @@ pub(crate) fn sample_dir() -> PathBuf {
     workspace().join("examples/order_pipeline/sample")
 }
 
-/// Returns the directory named by `CORRIERE_ORDERS_DIR`, if set. It holds order files to test in addition to
-/// the bundled sample.
-pub(crate) fn external_orders_dir() -> Option<PathBuf> {
-    std::env::var_os("CORRIERE_ORDERS_DIR").map(PathBuf::from)
+/// Returns the directory of the Northwind orders, which are not part of the repository.
+pub(crate) fn northwind_dir() -> PathBuf {
+    let folder = std::env::var_os("CORRIERE_ORDERS_DIR");
+    folder.expect("`CORRIERE_ORDERS_DIR` should name the directory of the Northwind orders").into()
 }
 
 pub(crate) fn rows(folder: &Path, file: &str) -> Vec<Row> {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use mailparse::{MailHeaderMap, ParsedMail, addrparse_header, parse_mail};
 
-use crate::expected::{Row, external_orders_dir, rows, sample_dir, valid_orders};
+use crate::expected::{Row, northwind_dir, rows, sample_dir, valid_orders};
 use crate::program::{Output, Program};
 
 #[test]
@@ -15,8 +15,9 @@ fn generated_emails_match_the_orders_in_the_sample_data() {
 }
 
 #[test]
-fn generated_emails_match_the_orders_in_the_external_data_set() {
-    let Some(folder) = external_orders_dir() else { return };
+#[ignore = "needs the Northwind orders in `CORRIERE_ORDERS_DIR`"]
+fn generated_emails_match_the_orders_in_the_northwind_data_set() {
+    let folder = northwind_dir();
     let [orders, lines] = ["orders.csv", "order_lines.csv"].map(|file| folder.join(file));
     let arguments = [
         "--outbox".as_ref(),

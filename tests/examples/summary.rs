@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::expected::{external_orders_dir, invalid_counts_by_category, invalid_orders, valid_orders};
+use crate::expected::{invalid_counts_by_category, invalid_orders, northwind_dir, valid_orders};
 use crate::program::{Output, Program};
 
 fn run(arguments: &[&str]) -> Output {
@@ -59,8 +59,9 @@ fn emails_are_counted_but_not_written_to_files_if_the_sink_option_is_count() {
 }
 
 #[test]
-fn every_order_in_the_external_data_set_is_processed() {
-    let Some(folder) = external_orders_dir() else { return };
+#[ignore = "needs the Northwind orders in `CORRIERE_ORDERS_DIR`"]
+fn every_order_in_the_northwind_data_set_is_processed() {
+    let folder = northwind_dir();
     let orders = folder.join("orders.csv").into_os_string().into_string().unwrap();
     let lines = folder.join("order_lines.csv").into_os_string().into_string().unwrap();
     let output = run(&["--json", "--outbox", "outbox", "--orders", &orders, "--lines", &lines]);

@@ -13,7 +13,8 @@ use serde_json::json;
 use sqlx::PgPool;
 
 use crate::examples::collector::Collector;
-use crate::examples::expected::{external_orders_dir, rows, sample_dir, valid_orders};
+use crate::examples::data_set::DataSet;
+use crate::examples::expected::rows;
 use crate::examples::program::Program;
 
 const KILLS: usize = 50;
@@ -37,11 +38,8 @@ struct Order {
     products: BTreeMap<String, i64>,
 }
 
-fn read_orders() -> Vec<Order> {
-    let (folder, valid) = match external_orders_dir() {
-        Some(folder) => (folder.clone(), rows(&folder, "orders.csv")),
-        None => (sample_dir(), valid_orders()),
-    };
+fn read_orders(data: DataSet) -> Vec<Order> {
+    let DataSet { folder, valid, .. } = data;
     let lines = rows(&folder, "order_lines.csv");
     let mut orders = Vec::new();
     for row in valid {
@@ -164,12 +162,22 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn each_order_is_shipped_or_compensated_once_despite_kills_and_disorder() {
+    Box::pin(check_out_despite_kills_and_disorder("checkout", DataSet::sample())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL, and the Northwind orders in `CORRIERE_ORDERS_DIR`"]
+async fn each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder() {
+    Box::pin(check_out_despite_kills_and_disorder("checkout-northwind", DataSet::northwind())).await;
+}
+
+async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(33);
     println!("CORRIERE_SEED={seed}");
-    let (mut random, orders, database) = (Random::new(seed), read_orders(), Database::postgres());
+    let (mut random, orders, database) = (Random::new(seed), read_orders(data), Database::postgres());
     let broker = Application::builder()
         .listeners([])
-        .set("broker.name", "checkout")
+        .set("broker.name", broker_name)
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         // A kill counts as a failed attempt of the messages in progress.
         .set("broker.redelivery.maximum_redeliveries", 1_000)

@@ -5,11 +5,10 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use crate::examples::expected::{external_orders_dir, invalid_orders, rows, sample_dir, valid_orders};
+use crate::examples::data_set::DataSet;
 use crate::examples::program::Program;
 
-/// A multi-process run of the pipeline. It reads orders from `CORRIERE_ORDERS_DIR` if set, or else from the
-/// sample.
+/// A multi-process run of the pipeline.
 pub(crate) struct DistributedRun {
     publisher: Program,
     workers: [Program; 2],
@@ -20,16 +19,18 @@ pub(crate) struct DistributedRun {
 
 impl DistributedRun {
     /// Starts the processes. The publisher sends the orders `repeat` times.
-    pub(crate) fn start(url: &str, repeat: usize) -> Self {
-        Self::with_workers_ready(url, repeat, || ())
+    pub(crate) fn start(url: &str, data: DataSet, repeat: usize) -> Self {
+        Self::with_workers_ready(url, data, repeat, || ())
     }
 
     /// Starts the workers, calls `on_ready` and then starts the publisher.
-    pub(crate) fn with_workers_ready(url: &str, repeat: usize, on_ready: impl FnOnce()) -> Self {
-        let (folder, valid, invalid) = match external_orders_dir() {
-            Some(folder) => (folder.clone(), rows(&folder, "orders.csv"), 0),
-            None => (sample_dir(), valid_orders(), invalid_orders().len()),
-        };
+    pub(crate) fn with_workers_ready(
+        url: &str,
+        data: DataSet,
+        repeat: usize,
+        on_ready: impl FnOnce(),
+    ) -> Self {
+        let DataSet { folder, valid, invalid_count } = data;
         let mut expected_files = BTreeSet::new();
         for id in valid.iter().map(|order| &order["order_id"]) {
             expected_files.insert(format!("order-{id}.eml"));
@@ -50,7 +51,7 @@ impl DistributedRun {
         let arguments =
             ["--url", url, "--role=publisher", "--json", "--stall-timeout=180"].map(str::to_owned);
         let publisher = Program::start("order_pipeline", arguments.into_iter().chain(input));
-        Self { publisher, workers, outbox, expected_files, expected_dead_letters: invalid * repeat }
+        Self { publisher, workers, outbox, expected_files, expected_dead_letters: invalid_count * repeat }
     }
 
     pub(crate) fn expected_emails(&self) -> usize {

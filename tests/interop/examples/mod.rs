@@ -1,6 +1,7 @@
 //! End-to-end tests of the examples that need the server or optional features.
 
 mod collector;
+mod data_set;
 mod distributed;
 #[allow(dead_code, reason = "shared with the `examples` binary")]
 #[path = "../../examples/expected.rs"]

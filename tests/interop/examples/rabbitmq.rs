@@ -2,6 +2,7 @@
 
 use corriere_tests::rabbitmq::RabbitMq;
 
+use crate::examples::data_set::DataSet;
 use crate::examples::distributed::DistributedRun;
 
 #[test]
@@ -10,7 +11,7 @@ fn every_order_gets_its_email_when_the_queue_leader_is_killed() {
     let mut cluster = RabbitMq::start(3, &std::env::temp_dir(), "");
     // All processes connect to the first node, which therefore leads the queues that they declare.
     let url = format!("failover:({})?randomize=false", [0, 1, 2].map(|node| cluster.url(node)).join(","));
-    let mut run = DistributedRun::with_workers_ready(&url, 2, || {
+    let mut run = DistributedRun::with_workers_ready(&url, DataSet::sample(), 6, || {
         let is_replicated = |_| {
             let queues = cluster.control(0, "list_queues name leader online");
             queues.lines().any(|line| {

@@ -6,6 +6,7 @@ use corriere_tests::{free_port, java};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::examples::data_set::DataSet;
 use crate::examples::distributed::DistributedRun;
 use crate::examples::program::Program;
 
@@ -105,7 +106,7 @@ impl Cluster {
     }
 
     fn process_orders(&mut self, faults: &[Fault]) {
-        let mut run = DistributedRun::start(&self.url(), 1);
+        let mut run = DistributedRun::start(&self.url(), DataSet::sample(), 3);
         for (index, fault) in faults.iter().enumerate() {
             run.wait_for_emails(run.expected_emails() * (index + 1) / (faults.len() + 2));
             self.inject(*fault);

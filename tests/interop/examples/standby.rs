@@ -8,6 +8,7 @@ use corriere_tests::java;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use crate::examples::data_set::DataSet;
 use crate::examples::distributed::DistributedRun;
 use crate::examples::program::Program;
 
@@ -69,8 +70,8 @@ impl Pair {
         self.proxies[0].set_target(&url);
     }
 
-    fn process_orders(&mut self, repeat: usize, kills: usize) {
-        let mut run = DistributedRun::start(&self.url(), repeat);
+    fn process_orders(&mut self, data: DataSet, repeat: usize, kills: usize) {
+        let mut run = DistributedRun::start(&self.url(), data, repeat);
         for kill in 1..=kills {
             run.wait_for_emails(run.expected_emails() * kill / (kills + 2));
             self.kill_master();
@@ -81,7 +82,13 @@ impl Pair {
 
 #[test]
 fn every_order_gets_its_email_when_the_master_is_killed() {
-    Pair::start(corriere).process_orders(1, 2);
+    Pair::start(corriere).process_orders(DataSet::sample(), 1, 2);
+}
+
+#[test]
+#[ignore = "needs the Northwind orders in `CORRIERE_ORDERS_DIR`"]
+fn every_northwind_order_gets_its_email_when_the_master_is_killed() {
+    Pair::start(corriere).process_orders(DataSet::northwind(), 1, 2);
 }
 
 #[test]
@@ -91,7 +98,7 @@ fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
     let mut java =
         Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("FailoverLoad", &[pair.url()]));
     java.wait_for_line("started");
-    pair.process_orders(2, 20);
+    pair.process_orders(DataSet::sample(), 6, 20);
     let output = java.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     println!("{}", output.stdout);
@@ -100,7 +107,7 @@ fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 fn every_order_produces_an_email_even_if_the_activemq_master_is_killed() {
-    Pair::start(activemq).process_orders(1, 2);
+    Pair::start(activemq).process_orders(DataSet::sample(), 3, 2);
 }
 
 #[test]

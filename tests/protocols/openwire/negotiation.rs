@@ -198,11 +198,15 @@ async fn tcp_health_check_logs_no_warning() {
 #[cfg(unix)]
 #[test]
 fn acceptor_warns_once_and_recovers_when_file_descriptors_run_out() {
-    let test = "openwire::negotiation::exhaust_file_descriptors";
+    // The limit applies to a whole process, so the test runs again in one of its own.
+    if std::env::var_os("CORRIERE_FD_LIMITED").is_some() {
+        return exhaust_file_descriptors();
+    }
+    let test = "openwire::negotiation::acceptor_warns_once_and_recovers_when_file_descriptors_run_out";
     let output = std::process::Command::new("sh")
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--ignored", "--nocapture"])
+        .args(["--exact", test, "--nocapture"])
         .env("CORRIERE_FD_LIMITED", "1")
         .output()
         .unwrap();
@@ -215,13 +219,8 @@ fn acceptor_warns_once_and_recovers_when_file_descriptors_run_out() {
 }
 
 #[cfg(unix)]
-#[tokio::test]
-#[ignore = "exhausts file descriptors; run in a subprocess by another test"]
+#[tokio::main(flavor = "current_thread")]
 async fn exhaust_file_descriptors() {
-    // `cargo xtask interop` runs all ignored tests, but only the parent test sets the descriptor limit.
-    if std::env::var_os("CORRIERE_FD_LIMITED").is_none() {
-        return;
-    }
     corriere_tests::log_capture::LogCapture::global(tracing::Level::DEBUG);
     let server = Server::start().await;
     let address = server.acceptor.local_address();

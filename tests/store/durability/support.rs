@@ -74,21 +74,11 @@ impl TestEnv {
         Self::new(Storage::Disk { _directory: directory }, options)
     }
 
-    /// Creates an environment with a disk capacity of `bytes`. Uses a tmpfs if mounting is permitted, and a
-    /// simulated disk otherwise.
+    /// Creates an environment on a tmpfs with a capacity of `bytes`. Panics if it cannot be mounted.
     pub(crate) fn on_small_disk(bytes: u64) -> Self {
-        match TmpfsMount::new(bytes) {
-            Ok(disk) => {
-                let options = JournalOptions::new(disk.0.path().join("broker"));
-                Self::new(Storage::Tmpfs { _disk: disk }, options)
-            }
-            Err(reason) => {
-                eprintln!("cannot mount tmpfs, using the simulated file system: {reason}");
-                let env = Self::simulated();
-                env.sim_fs().limit(Some(bytes));
-                env
-            }
-        }
+        let disk = TmpfsMount::new(bytes).expect("this test needs root to mount a tmpfs");
+        let options = JournalOptions::new(disk.0.path().join("broker"));
+        Self::new(Storage::Tmpfs { _disk: disk }, options)
     }
 
     /// Creates an environment on the simulated file system, which supports crashes and fault injection.

@@ -29,7 +29,7 @@ enum Fault {
     Partition { outgoing: bool, incoming: bool },
 }
 
-const PROCESS_FAULTS: [Fault; 8] = [
+const FAULTS: [Fault; 12] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::Pause,
@@ -38,8 +38,6 @@ const PROCESS_FAULTS: [Fault; 8] = [
     Fault::CorruptFile,
     Fault::Transfer,
     Fault::RemoveAndAdd,
-];
-const NAMESPACE_FAULTS: [Fault; 4] = [
     Fault::FullDisk,
     Fault::Partition { outgoing: true, incoming: true },
     Fault::Partition { outgoing: true, incoming: false },
@@ -78,31 +76,23 @@ impl AllClients {
 }
 
 #[test]
-#[ignore = "needs Java, and injects faults at random times; run `cargo xtask interop`"]
+#[ignore = "needs Java and namespaces, and injects faults at random times; run `cargo xtask interop`"]
 fn real_cluster_keeps_its_guarantees_despite_faults() {
-    let (mut kinds, name) =
-        (PROCESS_FAULTS.to_vec(), "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults");
+    let name = "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults";
     let namespaces = match Namespaces::isolate(name, 3) {
         Isolation::Finished => return,
-        Isolation::Inside(namespaces) => {
-            kinds.extend(NAMESPACE_FAULTS);
-            Some(namespaces)
-        }
-        Isolation::Unavailable => {
-            println!("cannot create namespaces; leaving out the partitions and the full disk");
-            None
-        }
+        Isolation::Inside(namespaces) => namespaces,
     };
     let (seed, count) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_FAULTS"));
-    let (mut members, mut random) = (Members::new(3, namespaces), Random::new(seed));
+    let (mut members, mut random) = (Members::new(3, Some(namespaces)), Random::new(seed));
     members.start_all();
     members.settle();
     let mut clients = AllClients::start(&members.broker_urls());
     let archived = clients.rust.archive();
     let mut faults = Vec::new();
-    for number in 1..=count.unwrap_or(kinds.len() as u64) {
+    for number in 1..=count.unwrap_or(FAULTS.len() as u64) {
         if faults.is_empty() {
-            faults.clone_from(&kinds);
+            faults = FAULTS.to_vec();
             random.shuffle(&mut faults);
         }
         let (fault, leader) = (faults.pop().unwrap(), members.settle());
@@ -114,9 +104,7 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
         inject(&mut members, &mut clients, archived, fault, victim);
         serve(&mut clients);
         clients.allow(SENDS_PER_STEP);
-        if let Some(namespaces) = &members.namespaces {
-            namespaces.heal();
-        }
+        members.namespaces.as_ref().unwrap().heal();
         members.start_all();
         serve(&mut clients);
     }

@@ -18,8 +18,6 @@ pub(super) enum Isolation {
     Inside(Namespaces),
     /// The test has passed in a child process.
     Finished,
-    /// This user or kernel cannot create namespaces.
-    Unavailable,
 }
 
 fn succeeds(script: &str) -> bool {
@@ -37,7 +35,9 @@ impl Namespaces {
                      echo 1 > /proc/sys/net/ipv4/ip_forward && unshare -n true && nsenter --version && \
                      mount -t tmpfs probe /tmp && mount -o remount,size=1m /tmp";
         let is_usable = |flags: &&str| succeeds(&format!("unshare {flags} sh -c '{probe}' > /dev/null 2>&1"));
-        let Some(flags) = ["-nm", "-rnm"].into_iter().find(is_usable) else { return Isolation::Unavailable };
+        let flags = ["-nm", "-rnm"].into_iter().find(is_usable);
+        let flags =
+            flags.expect("this test needs `unshare`, `ip`, and either root or unprivileged user namespaces");
         let mut test = Command::new("unshare");
         test.arg(flags).arg(std::env::current_exe().unwrap()).args([
             "--ignored",

@@ -33,11 +33,12 @@ fn load(store: &JournalStore, ids: &[u64]) -> Vec<(StoredId, Result<Arc<Message>
     wait(&receiver)
 }
 
-/// Uses `/dev/shm` if available, so that the archive is on a different file system.
+/// Uses `/dev/shm`, so that the archive is on a different file system.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs `/dev/shm`")]
 fn segments_can_be_archived_to_a_different_file_system() {
     let directory = tempfile::tempdir().unwrap();
-    let archive = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let archive = tempfile::tempdir_in("/dev/shm").unwrap();
     let options = JournalOptions { archive: Some(archive.path().to_owned()), ..disk_options(&directory) };
     let store = open(&options);
     for stored in 1..=400 {
