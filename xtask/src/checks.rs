@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{dependencies, source};
+use crate::{cycles, dependencies, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct TestOptions {
@@ -48,6 +48,8 @@ enum Lint {
     /// Check that each crate depends only on crates in lower layers, and that the broker state machine does
     /// no I/O.
     Layering,
+    /// Check that sibling modules do not import each other in a cycle.
+    Cycles,
     /// Check that there is no unsafe code outside `linkme` registrations.
     Unsafe,
     /// Check that the `corriere` crate does not exceed its maximum number of dependencies.
@@ -117,6 +119,7 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
             dependencies::check_layers(workspace)?;
             source::check_sans_io(workspace)?;
         }
+        Lint::Cycles => cycles::check(workspace)?,
         Lint::Unsafe => source::check_unsafe(workspace)?,
         Lint::CrateBudget => dependencies::check_budget(workspace)?,
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,

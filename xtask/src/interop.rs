@@ -11,7 +11,7 @@ use xshell::{Shell, cmd};
 use crate::programs::{install_from_conda_forge, succeeds};
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
-use crate::{book, deny, dist, soak};
+use crate::{book, deny, dist};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
@@ -81,6 +81,9 @@ const NODE_DIRECTORY: &str = "tests/interop/node";
 const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
+/// The variable that sets the duration of each chaos scenario.
+pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
+
 /// The variable that names the directory of the Northwind orders, which are not part of this repository.
 const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
@@ -102,7 +105,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
             );
             ignored = ignored.args(["--skip", "northwind"]);
         }
-        run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
+        run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
     dist::test(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);

@@ -2,10 +2,12 @@
 
 mod book;
 mod checks;
+mod cycles;
 mod deny;
 mod dependencies;
 mod dist;
 mod interop;
+mod modules;
 mod programs;
 mod soak;
 mod source;

@@ -6,14 +6,14 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Args;
 
+use crate::checks;
+use crate::interop::{self, CHAOS_SECONDS_VAR};
 use crate::workspace::Workspace;
-use crate::{checks, interop};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
 const SERVER_VAR: &str = "CORRIERE_SOAK_SERVER";
 const OUTPUT_VAR: &str = "CORRIERE_SOAK_OUTPUT";
-pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 /// Number of chaos scenarios. Each runs for the time set in [`CHAOS_SECONDS_VAR`].
 const CHAOS_SCENARIOS: u64 = 2;
 
