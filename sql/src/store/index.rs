@@ -180,7 +180,6 @@ impl Index {
             StoreOperation::Prepare(xid) => self.prepare(xid),
             StoreOperation::Commit(id) => self.commit(id),
             StoreOperation::Rollback(id) => self.roll_back(id),
-            _ => return Err(StoreError::Failed { reason: "the SQL store is older than the broker".into() }),
         }
         Ok(())
     }
