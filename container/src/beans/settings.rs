@@ -33,7 +33,7 @@ impl BeanSettings {
 
     /// Deserializes the settings into `C`. Unknown keys are rejected only if `C` has
     /// `#[serde(deny_unknown_fields)]`. String values, such as those from environment variables, are
-    /// converted to numbers and booleans as needed.
+    /// converted to numbers and booleans as needed. A `Duration` is written with a unit, such as `"20s"`.
     ///
     /// # Errors
     /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the value, which

@@ -10,7 +10,7 @@ use serde::de::{
 use serde::forward_to_deserialize_any;
 
 use super::settings_error::SettingsError;
-use crate::config::{boolean, external_redaction, parse_list};
+use crate::config::{boolean, external_redaction, parse_duration, parse_list};
 
 /// A serde deserializer for a single value in a bean's settings.
 pub(super) struct SettingsReader(Value);
@@ -184,6 +184,27 @@ impl<'de> Deserializer<'de> for SettingsReader {
         })
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, SettingsError> {
+        // Serde reads `std::time::Duration` as this struct.
+        let is_duration = name == "Duration" && fields == ["secs", "nanos"];
+        if !is_duration || matches!(self.0.kind, ValueKind::Table(_)) {
+            return self.deserialize_any(visitor);
+        }
+        self.read(|value| {
+            let Some(duration) = parse_duration(&value.to_string()) else {
+                let expected = "a duration with a unit, such as \"20s\"";
+                return Err(SettingsError::invalid_type(unexpected(&value), &expected));
+            };
+            let parts = [duration.as_secs(), duration.subsec_nanos().into()];
+            visitor.visit_seq(SeqDeserializer::new(parts.into_iter()))
+        })
+    }
+
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -193,7 +214,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
     strings! { deserialize_char deserialize_str deserialize_string }
 
     forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct tuple tuple_struct map struct identifier ignored_any
+        bytes byte_buf unit unit_struct tuple tuple_struct map identifier ignored_any
     }
 }
 
@@ -232,5 +253,23 @@ impl<'de> MapAccess<'de> for TableReader {
             return Err(SettingsError::custom("value requested before its key"));
         };
         seed.deserialize(SettingsReader(value)).map_err(|error| error.at(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[test]
+    fn duration_is_read_from_text_with_a_unit() {
+        let read = |text: &str| Option::<Duration>::deserialize(SettingsReader(Value::new(None, text)));
+        assert_eq!(read("20s").unwrap(), Some(Duration::from_secs(20)));
+        assert_eq!(read("1500ms").unwrap(), Some(Duration::from_millis(1500)));
+        let error = read("15").unwrap_err().to_string();
+        assert!(error.contains("expected a duration with a unit") && !error.contains("15"), "{error}");
     }
 }
