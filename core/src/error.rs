@@ -26,6 +26,8 @@ pub enum Error {
     TransactionRolledBack {
         /// The failure that caused the rollback.
         reason: String,
+        /// Whether that failure was a full destination, a full broker or a quota, so that a retry may succeed.
+        is_full: bool,
     },
     /// The provider does not support a required capability.
     #[error("the provider does not support {0}")]
@@ -51,13 +53,33 @@ impl From<ProviderError> for Error {
     fn from(error: ProviderError) -> Self {
         match error {
             ProviderError::Unsupported(capability) => Self::Unsupported(capability),
-            ProviderError::RolledBack { reason, .. } => Self::TransactionRolledBack { reason },
+            ProviderError::RolledBack { reason, is_full, .. } => {
+                Self::TransactionRolledBack { reason, is_full }
+            }
             other => Self::Provider(other),
         }
     }
 }
 
 impl Error {
+    /// Returns `true` if a destination or the broker is full or a quota is used up, whether a send or the commit of its
+    /// transaction reports that.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        match self {
+            Self::Provider(error) => error.is_full(),
+            Self::TransactionRolledBack { is_full, .. } => *is_full,
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if waiting can cure this error, because the broker is [full](Self::is_full) or unavailable. Such
+    /// an error does not cost a listener's message a delivery attempt.
+    #[must_use]
+    pub fn is_back_pressure(&self) -> bool {
+        self.is_full() || matches!(self, Self::Provider(error) if error.is_outage())
+    }
+
     /// Returns the code to report to a transaction manager if an [`XaSession`](crate::XaSession) returns this
     /// error.
     #[must_use]

@@ -85,7 +85,9 @@ impl Clock {
 
     /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
     /// than [`Clock::now`].
-    pub(crate) fn monotonic(&self) -> Duration {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn monotonic(&self) -> Duration {
         match &self.0 {
             Source::System => system_monotonic(),
             Source::Manual(manual) => Duration::from_millis(manual.now.lock().0),

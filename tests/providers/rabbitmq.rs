@@ -151,7 +151,7 @@ async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_
     send_text(&session, &out, "m1").await;
     let error = or_timeout(session.commit()).await.unwrap_err();
     assert!(
-        matches!(&error, Error::TransactionRolledBack { reason } if reason.contains("queue is full")),
+        matches!(&error, Error::TransactionRolledBack { reason, is_full: true } if reason.contains("queue is full")),
         "{error}"
     );
     or_timeout(session.connection().close()).await.unwrap();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::id::Xid;
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, RollbackReason};
 use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
@@ -87,7 +87,7 @@ pub(crate) struct Transaction {
     blocked_sends: BTreeSet<u64>,
     work: Work,
     /// The error that made the transaction rollback-only, if any.
-    failure: Option<String>,
+    failure: Option<RollbackReason>,
     /// The quota charge of the remote client that began the transaction.
     _charge: Option<Charge>,
     /// The user who pays for a branch that was recovered from the store, if known.
@@ -113,12 +113,15 @@ impl Transaction {
         }
     }
 
-    pub(crate) fn set_rollback_only(&mut self, error: &impl ToString) {
-        self.failure.get_or_insert_with(|| error.to_string().chars().take(MAX_FAILURE_CHARS).collect());
+    pub(crate) fn set_rollback_only(&mut self, reason: &RollbackReason) {
+        self.failure.get_or_insert_with(|| RollbackReason {
+            text: reason.text.chars().take(MAX_FAILURE_CHARS).collect(),
+            is_full: reason.is_full,
+        });
     }
 
     /// Returns the reason why the transaction is rollback-only, if it is.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub(crate) fn failure(&self) -> Option<RollbackReason> {
         self.failure.clone()
     }
 
@@ -473,7 +476,7 @@ impl Transactions {
             return Some(key);
         }
         if sessions != Some(0) {
-            transaction.set_rollback_only(&"a connection closed while it was working on the branch");
+            transaction.set_rollback_only(&"a connection closed while it was working on the branch".into());
         }
         None
     }

@@ -167,8 +167,9 @@ async fn call_and_settle(
         Outcome::Handled { reply: None } => Ok(None),
         Outcome::Failed(error) => Err(error),
     };
-    // A plain ack does not wait for the broker, and has no outputs to keep in order.
-    let is_plain_ack = matches!(result, Ok(None)) && !session.is_transacted();
+    // With no output, no commit and no earlier message outstanding, there is nothing to wait for.
+    let is_plain_ack =
+        matches!(result, Ok(None)) && !session.is_transacted() && pipeline.is_none_or(Pipeline::has_turn);
     if !is_plain_ack {
         // Success actions must run between the reply and the ack, or right after the commit.
         if let Some(pipeline) = pipeline

@@ -123,18 +123,18 @@ impl Failure {
     }
 }
 
-/// Classifies a handler error as an ordinary failure or a resource failure. A resource failure means that the
-/// handler could not send because the broker is full. It does not count towards the redelivery limit.
+/// Decides whose failure an error is. Back pressure anywhere in its chain of causes does not count towards the
+/// redelivery limit.
 fn classify(error: &(dyn std::error::Error + 'static)) -> CauseKind {
-    let is_exhausted =
-        |error: &Error| matches!(error, Error::Provider(error) if error.is_resource_exhausted());
     let mut next = Some(error);
     while let Some(error) = next {
-        let template_cause = || match error.downcast_ref() {
+        // The chain skips a transparent variant, and a box hides the type of its content.
+        let client_error = match error.downcast_ref() {
             Some(TemplateError::Client(error)) => Some(error),
-            _ => None,
+            Some(TemplateError::Batch { source, .. }) => Some(&**source),
+            _ => error.downcast_ref::<Error>(),
         };
-        if error.downcast_ref().or_else(template_cause).is_some_and(is_exhausted) {
+        if client_error.is_some_and(Error::is_back_pressure) {
             return CauseKind::Resource;
         }
         next = error.source();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Cause, CauseKind};
@@ -11,7 +11,7 @@ use tracing::Span;
 
 use super::failure::{self, Failure};
 use super::shared::{Counters, Shared};
-use super::{DeliveryOutcome, DeliveryReport, span};
+use super::{ContainerState, DeliveryOutcome, DeliveryReport, span};
 use crate::listener::Disposition;
 
 /// Whether the session is still usable after a delivery.
@@ -119,7 +119,11 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, DeliveryOutcome) {
     let cause = cause(shared.listener.id, failure.kind, &failure.text);
     match failure.disposition {
-        Disposition::Redeliver { delay } => {
+        Disposition::Redeliver { mut delay } => {
+            // The consumer is about to close, so a delay would only let later messages overtake this healthy one.
+            if failure.kind == CauseKind::Resource && shared.state() != ContainerState::Running {
+                delay.get_or_insert(Duration::ZERO);
+            }
             (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::Postpone { delay } => {

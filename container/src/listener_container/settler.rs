@@ -2,7 +2,8 @@
 //!
 //! The settler is a second future on the worker's task, so it runs whenever the worker suspends. It has one group of
 //! messages in flight. The messages that finish in the meantime form the next group. If the broker rejects a group,
-//! the settler retries its messages one at a time, which finds the responsible one.
+//! the settler retries its messages one at a time, which finds the responsible one. If that message's destination is
+//! merely full, the settler keeps retrying it, so that the handlers of the later messages need not run again.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -20,16 +21,24 @@ use futures_util::future::{Either, join_all, select};
 use parking_lot::Mutex;
 use tracing::{Instrument, Span};
 
-use super::DeliveryOutcome;
 use super::chain::Chain;
 use super::failure::{Failure, ReplyError};
 use super::pool::ActiveInvocation;
 use super::settlement::{self, SessionState, Settlement};
 use super::shared::Shared;
-use crate::listener::{AckMode, Invocation, ListenerError};
+use super::{ContainerState, DeliveryOutcome};
+use crate::listener::{AckMode, Disposition, Invocation, ListenerError};
 
 /// How long a paused or stopping worker waits for one message's outputs before it takes them to be blocked.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
+/// Flow control rejects a group at once, but blocks a single message without telling the client. If that message is
+/// unconfirmed for this long, the worker runs at most [`MAX_MESSAGES_AHEAD`] further.
+const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
+/// The number of finished messages that may wait behind a slow one. They keep a merely distant broker busy.
+const MAX_MESSAGES_AHEAD: usize = 32;
+/// The first delay before outputs are resent to a full destination. It doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A message whose handler has succeeded, with everything that is needed to report its outcome.
 pub(super) struct Finished {
@@ -59,6 +68,10 @@ struct State {
     is_recovering: bool,
     /// Whether the session must be replaced.
     is_broken: bool,
+    /// The monotonic time at which the group in flight was submitted, if it is a single message.
+    single_since: Option<Duration>,
+    /// The latest delay before the oldest message was retried, or zero.
+    retry_delay: Duration,
 }
 
 /// The group that is being settled. If the worker is aborted, the group returns to the waiting messages.
@@ -134,11 +147,19 @@ impl Settler {
         self.state.lock().is_broken
     }
 
+    /// Returns whether the worker must stop receiving until its finished messages have an outcome.
+    pub(super) fn must_wait(&self) -> bool {
+        let state = self.state.lock();
+        let is_slow = |since| self.shared.settings.clock.monotonic().saturating_sub(since) >= SLOW_THRESHOLD;
+        let is_blocked = state.waiting.len() >= MAX_MESSAGES_AHEAD && state.single_since.is_some_and(is_slow);
+        state.is_recovering || state.is_broken || is_blocked
+    }
+
     /// Waits until the worker may receive another message.
     pub(super) async fn wait_for_room(&self, prefetch: u32) {
         self.pipeline.wait_for_room(prefetch).await;
-        if self.state.lock().is_recovering {
-            self.pipeline.drain().await;
+        while self.must_wait() && !self.pipeline.is_empty() {
+            self.pipeline.wait_for_progress().await;
         }
     }
 
@@ -212,11 +233,13 @@ impl Settler {
         self.shared.pool().set_settling(self.worker, Some(oldest.activity.clone()));
         let inputs = state.waiting.iter().map(|finished| &finished.input);
         let size = if state.is_recovering { 1 } else { Input::group_size(inputs) };
+        state.single_since = if size == 1 { Some(self.shared.settings.clock.monotonic()) } else { None };
         Some(state.waiting.drain(..size).collect())
     }
 
     async fn conclude(&self, mut group: Vec<Finished>, result: Result<(), Rejection>) {
         let Err(rejection) = result else {
+            self.state.lock().retry_delay = Duration::ZERO;
             for mut finished in group {
                 finished.observe_reply(None);
                 self.report(&finished, &Settlement::success(DeliveryOutcome::Settled));
@@ -242,21 +265,67 @@ impl Settler {
         self.break_session(&group, error).await;
     }
 
-    /// Releases a message that the broker has rejected on its own.
-    async fn fail(&self, mut finished: Finished, Rejection { step, error, .. }: Rejection) {
+    /// Returns whether a message that is redelivered holds back the later ones.
+    fn keeps_order(&self) -> bool {
+        self.has_atomic_commits && self.shared.settings.options.redelivery.non_blocking != Some(true)
+    }
+
+    /// Retries or releases a message that the broker has rejected on its own.
+    async fn fail(&self, finished: Finished, Rejection { step, error, can_retry }: Rejection) {
+        let failure = match step {
+            Step::Reply => Some(self.resolve(&finished, ReplyError(error.clone()).into()).await),
+            Step::Commit if !error.is_full() => None,
+            // A remote broker reports a transacted send that does not fit only at the commit.
+            Step::Send | Step::Commit => Some(self.resolve(&finished, error.clone().into()).await),
+        };
+        let wants_retry =
+            matches!(failure, Some(Failure { disposition: Disposition::Redeliver { delay: None }, .. }));
+        if error.is_full() && can_retry && wants_retry && self.has_work_to_keep() {
+            self.put_back(vec![finished]);
+            self.back_off(&error).await;
+        } else {
+            self.release(finished, failure, error).await;
+        }
+    }
+
+    /// Returns whether a redelivery would needlessly repeat the handlers of later messages.
+    fn has_work_to_keep(&self) -> bool {
+        self.keeps_order()
+            && self.shared.state() == ContainerState::Running
+            && !self.state.lock().waiting.is_empty()
+    }
+
+    async fn back_off(&self, error: &Error) {
+        let delay = {
+            let delay = &mut self.state.lock().retry_delay;
+            *delay = (*delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            *delay
+        };
+        let (listener, error) = (self.shared.listener.id, error.to_string());
+        tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
+        tokio::select! {
+            () = tokio::time::sleep(delay) => {}
+            () = self.shared.wait_for_suspension(Duration::ZERO) => {}
+        }
+    }
+
+    /// Releases a rejected message. `failure` is the error handler's decision, or `None` if the commit itself failed.
+    async fn release(&self, mut finished: Finished, failure: Option<Failure>, error: Error) {
         finished.observe_reply(Some(&error));
-        let (release, settlement) = match step {
-            Step::Send => self.resolve(&finished, error.clone().into()).await,
-            Step::Reply => self.resolve(&finished, ReplyError(error.clone()).into()).await,
-            Step::Commit => {
+        let (release, settlement) = match &failure {
+            Some(failure) => {
+                let (release, outcome) = settlement::release_for(&self.shared, failure);
+                let (text, panicked) = (failure.text.clone(), failure.panicked);
+                (release, Settlement { failure: Some(text), panicked, ..Settlement::success(outcome) })
+            }
+            None => {
                 let cause = Cause::failure(format!("the commit failed: {error}"));
                 (Release::Redeliver { delay: None, cause }, Settlement::rejected(&error))
             }
         };
-        let keeps_order =
-            self.has_atomic_commits && self.shared.settings.options.redelivery.non_blocking != Some(true);
         let is_broken = settlement.session_state == SessionState::Broken;
-        let holds_back = keeps_order && matches!(release, Release::Redeliver { .. });
+        let holds_back = self.keeps_order() && matches!(release, Release::Redeliver { .. });
+        let was_last_attempt = finished.input.delivery().is_last_attempt();
         // Nothing may suspend between the two releases, or the worker could receive a message in between.
         let released = self.pipeline.release(&finished.input, release);
         let mut later = Vec::new();
@@ -269,8 +338,14 @@ impl Settler {
             None => None,
         };
         if !is_broken && release_error.is_none() {
-            if step == Step::Commit {
-                self.shared.report_error(&error);
+            match &failure {
+                Some(failure) => {
+                    let Shared { settings, listener, .. } = &*self.shared;
+                    failure
+                        .fail_caller(settings, listener.replies, finished.input.delivery(), was_last_attempt)
+                        .await;
+                }
+                None => self.shared.report_error(&error),
             }
             return self.report(&finished, &settlement);
         }
@@ -284,14 +359,11 @@ impl Settler {
     }
 
     /// Lets the error handler decide what happens to a message whose output was rejected.
-    async fn resolve(&self, finished: &Finished, error: ListenerError) -> (Release, Settlement) {
+    async fn resolve(&self, finished: &Finished, error: ListenerError) -> Failure {
         let resolve =
             pin!(Failure::resolve(error, &finished.invocation, self.chain.error_handler.as_deref()));
         let resolve = self.shared.id.scope(self.pipeline.handle_rejection(resolve));
-        let failure = resolve.instrument(finished.span.clone()).await;
-        let (release, outcome) = settlement::release_for(&self.shared, &failure);
-        let Failure { text, panicked, .. } = failure;
-        (release, Settlement { outcome, failure: Some(text), panicked, session_state: SessionState::Usable })
+        resolve.instrument(finished.span.clone()).await
     }
 
     /// Reports `unsettled` as unsettled, and makes the worker replace its session.

@@ -223,11 +223,11 @@ impl ReceiveLoop<'_> {
         {
             return State::Handling(delivery);
         }
-        // Another worker can cause a pause during this wait, and the settler can give up the session. The check
+        // Another worker can cause a pause during this wait, and the settler can meet a rejection. The check
         // needs no waker, because it only has to run before an arriving message is taken.
         let (chain, settler, clock) = (self.chain, self.settler, &self.worker.shared.settings.clock);
         let interrupted = poll_fn(|_| {
-            let is_interrupted = chain.pause(clock).is_some() || settler.is_some_and(Settler::is_broken);
+            let is_interrupted = chain.pause(clock).is_some() || settler.is_some_and(Settler::must_wait);
             if is_interrupted { Poll::Ready(()) } else { Poll::Pending }
         });
         tokio::select! {

@@ -220,6 +220,10 @@ impl Delivery {
     pub async fn release(&self, release: Release) -> Result<(), Error> {
         let session = self.session.inner();
         session.check_usable("release")?;
+        if !matches!(release, Release::Redeliver { .. }) {
+            // A final outcome must not overtake an earlier message that is being redelivered.
+            session.take_turn("release", HeldSends::Keep).await?;
+        }
         session.take_turn("release", HeldSends::Discard).await?;
         self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
@@ -244,6 +248,7 @@ impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
+        session.take_turn("acknowledge", HeldSends::Keep).await?;
         // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
             return Box::pin(self.acknowledge_individually()).await;

@@ -86,8 +86,11 @@ impl State {
             Command::Begin { transaction } => _ = self.intact_transactions.insert(transaction.clone()),
             Command::Commit { transaction, .. } if !self.end_transaction(transaction) => {
                 let reason = "the connection to the broker was interrupted".to_owned();
-                fixed_outcome =
-                    Some(Err(ProviderError::RolledBack { transaction: transaction.to_string(), reason }));
+                fixed_outcome = Some(Err(ProviderError::RolledBack {
+                    transaction: transaction.to_string(),
+                    reason,
+                    is_full: false,
+                }));
                 command = Command::Rollback { transaction: transaction.clone(), cause: None };
             }
             // The current broker may not know an interrupted transaction.

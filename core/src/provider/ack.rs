@@ -98,6 +98,14 @@ impl Cause {
     pub fn failure(text: impl Into<Arc<str>>) -> Self {
         Self { kind: CauseKind::Failure, text: text.into(), listener: None }
     }
+
+    /// Creates the cause for the messages of a transaction that could not commit. They are flagged as redelivered,
+    /// but do not use up an attempt if the reason is that a destination or the broker `is_full`.
+    #[must_use]
+    pub fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
+        let kind = if is_full { CauseKind::Overtaken } else { CauseKind::Failure };
+        Self { kind, ..Self::failure(text) }
+    }
 }
 
 /// The category of a failure. Determines whether the failure counts towards the redelivery limit.
@@ -116,7 +124,8 @@ pub enum CauseKind {
     /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
     /// redelivery delay. The failure does not count towards the redelivery limit.
     Resource,
-    /// The application may have processed the message, but an earlier message must be redelivered first.
+    /// The application may have processed the message, but an earlier message must be redelivered first, or a full
+    /// destination has prevented the commit.
     ///
     /// The message is flagged as redelivered. The failure does not count towards the redelivery limit.
     Overtaken,

@@ -220,6 +220,8 @@ pub enum ProviderError {
         transaction: String,
         /// The failure that caused the rollback.
         reason: String,
+        /// Whether that failure was a full destination, a full broker or a quota, so that a retry may succeed.
+        is_full: bool,
     },
     /// A two-phase commit was requested for a transaction that is not prepared.
     #[error("two-phase commit failed: transaction {transaction} is not prepared")]
@@ -289,6 +291,27 @@ impl ProviderError {
                 | Self::StoreFull { .. }
                 | Self::ResourceExhausted { .. }
                 | Self::QuotaExceeded { .. }
+        )
+    }
+
+    /// Returns `true` if resources are [exhausted](Self::is_resource_exhausted), or if a transaction was rolled back
+    /// for that reason.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.is_resource_exhausted() || matches!(self, Self::RolledBack { is_full: true, .. })
+    }
+
+    /// Returns `true` if a request failed because the broker or its store is unavailable.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::ConnectionLost
+                | Self::Stopped { .. }
+                | Self::Unreachable { .. }
+                | Self::LoginUnavailable { .. }
+                | Self::Interrupted { .. }
+                | Self::CommitInDoubt { .. }
+                | Self::InDoubt { .. }
         )
     }
 }

@@ -19,6 +19,7 @@ mod event;
 mod mailbox;
 mod password_source;
 mod receipt;
+mod rollback;
 mod scheme;
 mod subscription_kind;
 
@@ -43,6 +44,7 @@ pub use mailbox::{
 };
 pub use password_source::PasswordSource;
 pub use receipt::{Confirmation, Confirmer, Receipt};
+pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 

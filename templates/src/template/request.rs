@@ -1,6 +1,6 @@
 //! The template's request/reply operations.
 
-use corriere_core::{Message, SendOptions};
+use corriere_core::{Message, SendOptions, Session};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -102,6 +102,9 @@ impl<D> SendBuilder<'_, D> {
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;
         let timed_out = || TemplateError::ReplyTimeout { destination: destination.clone(), timeout };
+
+        // The send would wait too, but a blocked output of an earlier message must not use up the reply timeout.
+        Session::wait_for_earlier_messages().await?;
 
         // The clock belongs to the connection, so the wait for the connection is measured in real time.
         let start = Instant::now();

@@ -36,15 +36,20 @@ impl Interceptor for Counted {}
 #[jms_listener(queue = "a", ack = "transacted")]
 async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corriere::core::Error> {
     log.add(&text);
+    // An outage costs no attempt, so these messages would be redelivered forever.
+    if log.all().iter().filter(|it| **it == text).count() > 7 {
+        return Ok(());
+    }
     match text.as_str() {
         "lost" => Err(ProviderError::ConnectionLost.into()),
         "unreachable" => {
             Err(ProviderError::Unreachable { url: "tcp://elsewhere:1".into(), reason: "no route".into() }
                 .into())
         }
-        "rolled back" => {
-            Err(corriere::core::Error::TransactionRolledBack { reason: "another transaction".into() })
-        }
+        "rolled back" => Err(corriere::core::Error::TransactionRolledBack {
+            reason: "another transaction".into(),
+            is_full: false,
+        }),
         _ => Ok(()),
     }
 }
@@ -78,19 +83,22 @@ async fn container_does_not_reconnect_after_a_handler_error_or_an_observer_panic
             .enumerate()
     {
         fixture.send("a", text).await;
-        fixture.reports.wait_for(failures * 7 + 1).await;
-        fixture.advance_until_reports(failures * 7 + 7).await;
+        fixture.reports.wait_for(failures * 8 + 1).await;
+        fixture.advance_until_reports(failures * 8 + 7).await;
         let reports = fixture.reports.all();
-        let current = &reports[failures * 7..];
+        let current = &reports[failures * 8..];
         assert!(current.iter().all(|report| report.outcome == DeliveryOutcome::Redelivered
             || report.outcome == DeliveryOutcome::DeadLettered));
         assert!(current[0].failure.as_ref().unwrap().contains(part), "{:?}", current[0]);
+        if text != "rolled back" {
+            fixture.advance_until_reports(failures * 8 + 8).await;
+        }
     }
     fixture.send("a", "good").await;
-    assert_eq!(fixture.reports.wait_for(22).await[21].outcome, DeliveryOutcome::Settled);
+    assert_eq!(fixture.reports.wait_for(24).await[23].outcome, DeliveryOutcome::Settled);
     fixture.wait_until_empty("a").await;
     assert_eq!(CONNECTIONS.load(Ordering::SeqCst), 1, "container should not reconnect");
     let status = container.status();
     assert_eq!((status.failed, status.connection_error), (21, None));
-    assert_eq!(fixture.counts("DLQ.a").pending, 3);
+    assert_eq!(fixture.drain_texts("DLQ.a").await, [("rolled back".to_owned(), 1)]);
 }

@@ -108,6 +108,10 @@ fn block_sends() {
     LINK.with_borrow_mut(|link| link.blocked = Some(Vec::new()));
 }
 
+fn has_blocked_send() -> bool {
+    LINK.with_borrow(|link| link.blocked.as_ref().is_some_and(|it| !it.is_empty()))
+}
+
 /// Confirms the blocked sends, whose messages are lost, and lets later sends through.
 fn unblock_sends() {
     for confirmer in LINK.with_borrow_mut(|link| link.blocked.take()).unwrap() {
@@ -458,8 +462,7 @@ async fn stopping_or_pausing_returns_the_prefetched_messages_while_an_output_is_
         let fixture = fixture_with(&["a"]).await;
         block_sends();
         let container = start(&fixture, forward::DEF, mode).await;
-        let is_blocked = || LINK.with_borrow(|link| link.blocked.as_ref().is_some_and(|it| !it.is_empty()));
-        wait_until("the first reply is blocked", is_blocked).await;
+        wait_until("the first reply is blocked", has_blocked_send).await;
         for text in ["b", "c", "slow", "x", "y"] {
             fixture.send("in", text).await;
         }
@@ -571,6 +574,49 @@ async fn group_that_does_not_fit_its_destination_does_not_hold_back_the_outputs_
         }
         fixture.wait_until_empty("in").await;
         assert_eq!((container.status().failed, fixture.log.all().len()), (0, 26));
+    }
+}
+
+#[tokio::test]
+async fn full_destination_does_not_repeat_the_handlers_of_finished_messages() {
+    for mode in MODES {
+        let texts = ["a", "b", "c", "d"];
+        let fixture = fixture_with(&texts).await;
+        block_sends();
+        let _container = start(&fixture, forward::DEF, mode).await;
+        fixture.log.wait_for(4).await;
+        for remaining in (0..4).rev() {
+            wait_until("a reply is blocked", has_blocked_send).await;
+            let blocked = LINK.with_borrow_mut(|link| link.blocked.take()).unwrap();
+            if remaining > 0 {
+                block_sends();
+            }
+            for confirmer in blocked {
+                confirmer.confirm(Err(ProviderError::QuotaExceeded { reason: "full".to_owned() }));
+            }
+        }
+        fixture.wait_until_empty("in").await;
+        assert_eq!(outputs(&fixture).await, texts, "{mode:?}");
+        assert_eq!(fixture.log.all(), texts, "{mode:?}");
+    }
+}
+
+#[tokio::test]
+async fn worker_stops_running_ahead_of_a_blocked_output() {
+    for mode in MODES {
+        let fixture = fixture_with(&["a"]).await;
+        block_sends();
+        let _container = start(&fixture, forward::DEF, mode).await;
+        wait_until("the first reply is blocked", has_blocked_send).await;
+        fixture.clock.advance(secs(1));
+        for _ in 0..80 {
+            fixture.send("in", "later").await;
+        }
+        fixture.log.wait_for(33).await;
+        run_other_tasks().await;
+        assert_eq!(fixture.log.all().len(), 33, "{mode:?}");
+        unblock_sends();
+        fixture.wait_until_empty("in").await;
     }
 }
 

@@ -304,7 +304,11 @@ impl Model {
             };
             self.requests.expect_now(pending.connection, pending.request_id, response);
             if let Some(id) = pending.transaction {
-                self.mark_rollback_only(&transaction_key(pending.connection, &id));
+                let key = transaction_key(pending.connection, &id);
+                if let Some(transaction) = self.transaction_mut(&key) {
+                    transaction.is_full |= !transaction.is_rollback_only;
+                }
+                self.mark_rollback_only(&key);
             }
         }
     }

@@ -150,6 +150,7 @@ impl Model {
             is_dissociated: false,
             sends,
             is_rollback_only: false,
+            is_full: false,
             completion: None,
             completion_batch: None,
             is_recovered: true,

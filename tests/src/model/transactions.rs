@@ -56,6 +56,7 @@ impl Model {
             is_dissociated: false,
             sends: Vec::new(),
             is_rollback_only: false,
+            is_full: false,
             completion: None,
             completion_batch: None,
             is_recovered: false,
@@ -227,6 +228,10 @@ impl Model {
 
     /// Rolls back a transaction whose commit or prepare has failed.
     pub(super) fn fail_completion(&mut self, key: &TransactionKey) {
+        if self.transaction_mut(key).is_some_and(|transaction| transaction.is_full) {
+            let cause = Cause { kind: CauseKind::Overtaken, ..Cause::failure("the broker is full") };
+            return self.roll_back(key, Some(&cause));
+        }
         self.roll_back(key, None);
     }
 
@@ -259,8 +264,13 @@ impl Model {
             if owner.is_some_and(|owner| owner.is_open) {
                 continue;
             }
-            let is_failure = cause.is_none_or(|cause| cause.kind != CauseKind::Resource);
-            let is_counted = is_failure && owner.is_none_or(|owner| owner.reached_application(number));
+            let has_reached = owner.is_none_or(|owner| owner.reached_application(number));
+            let kind = cause.map_or(CauseKind::Failure, |cause| cause.kind);
+            let is_counted = has_reached && !matches!(kind, CauseKind::Resource | CauseKind::Overtaken);
+            if has_reached && kind == CauseKind::Overtaken {
+                let entry = &mut self.entries[index];
+                entry.possibly_delivered |= entry.failed_deliveries == 0;
+            }
             let dlq_cause = dead_letter_cause(cause);
             self.requeue(
                 index,

@@ -233,7 +233,7 @@ impl Actor {
             match maybe_cancel(&mut self.random, session.send(to, &message, &options)).await {
                 Polled::Done(Ok(_)) => return true,
                 // An earlier send of the transaction has failed.
-                Polled::Done(Err(Error::TransactionRolledBack { reason })) => {
+                Polled::Done(Err(Error::TransactionRolledBack { reason, .. })) => {
                     assert!(reason.contains("memory limit reached"), "{reason}");
                     return false;
                 }
@@ -257,7 +257,7 @@ impl Actor {
                     assert!(can_commit, "a transaction with a failed send was committed");
                     return Some(true);
                 }
-                Polled::Done(Err(Error::TransactionRolledBack { reason })) => {
+                Polled::Done(Err(Error::TransactionRolledBack { reason, .. })) => {
                     assert!(!can_commit, "{reason}");
                     return Some(false);
                 }

@@ -12,6 +12,7 @@
 //! | `MessageDispatch.command_id` | The delivery's [`epoch`](corriere_core::provider::Dispatch::epoch). The field is otherwise unused, because dispatches have no response. |
 //! | `Message.droppable` in a transaction | The broker rejects the send instead of blocking it, and reports that only when the client commits. |
 //! | `Message.droppable` in a dispatch | The delivery is the [last attempt](corriere_core::provider::Dispatch::is_last_attempt). |
+//! | `TransactionRolledBackException` that starts with `resources exhausted: ` | A full destination, a full broker or a quota has caused the rollback. |
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
@@ -40,6 +41,9 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, JournalTrace, Throwa
 
 /// The boolean `WireFormatInfo` property that advertises support for the extensions.
 pub const PEER_PROPERTY: &str = "CorriereRedelivery";
+
+/// The start of the exception message for a transaction that was rolled back because a send did not fit.
+pub(crate) const FULL_PREFIX: &str = "resources exhausted: ";
 
 /// The maximum length of an exception message in bytes. The value is chosen so that the encoded text always
 /// fits within OpenWire's 65,535-byte string limit.

@@ -206,7 +206,10 @@ impl Machine {
     fn reject_if_given_up(&mut self, blocked: &BlockedSend) -> bool {
         let Some(key) = self.given_up_by(blocked) else { return false };
         self.unblock(blocked);
-        self.confirm(blocked.request.id, Err(rolled_back(&key, "it ended while the send was blocked")));
+        self.confirm(
+            blocked.request.id,
+            Err(rolled_back(&key, &"it ended while the send was blocked".into())),
+        );
         true
     }
 

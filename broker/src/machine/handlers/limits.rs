@@ -251,7 +251,7 @@ impl Machine {
         if self.pager.spills().is_none() && !matches!(limit, Limit::DestinationLength(_)) {
             reason.push_str(", or set `broker.data_directory`");
         }
-        Some(rolled_back(&key, &reason))
+        Some(rolled_back(&key, &reason.as_str().into()))
     }
 
     /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on the policy,

@@ -395,7 +395,7 @@ impl Machine {
                 self.mark_written((connection, subscription), number);
             }
             AcceptorCommand::SetRollbackOnly { transaction, reason } => {
-                self.fail_active_transaction(connection, Some(&transaction), &reason);
+                self.fail_active_transaction(connection, Some(&transaction), reason.as_str());
             }
             AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, access),
             AcceptorCommand::Mailbox(command) => {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
+use corriere_core::provider::{Cause, Confirmation, Event, ProviderError, RollbackReason};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 
 use crate::admin::status::{BranchState, Resolution};
@@ -81,15 +81,12 @@ impl Machine {
     /// Marks a transaction rollback-only and fails its blocked sends. If the client has already requested a
     /// commit or prepare, rolls back immediately.
     pub(super) fn fail_transaction(&mut self, key: &TransactionKey, error: &ProviderError) {
-        match error {
-            ProviderError::RolledBack { reason, .. } => self.set_rollback_only(key, reason),
-            _ => self.set_rollback_only(key, &error.to_string()),
-        }
+        self.set_rollback_only(key, &error.into());
     }
 
-    fn set_rollback_only(&mut self, key: &TransactionKey, reason: &str) {
+    fn set_rollback_only(&mut self, key: &TransactionKey, reason: &RollbackReason) {
         let Some(transaction) = self.transactions.get_mut(key) else { return };
-        transaction.set_rollback_only(&reason);
+        transaction.set_rollback_only(reason);
         let blocked = transaction.take_blocked_sends();
         if let Some(rest) = self.cancel_sends(blocked, rolled_back(key, reason)) {
             self.postpone_task(key.0, rest);
@@ -103,12 +100,12 @@ impl Machine {
         &mut self,
         connection: ConnectionKey,
         id: Option<&TransactionId>,
-        error: &impl ToString,
+        reason: impl Into<RollbackReason>,
     ) {
         if let Some(id) = id
             && self.transactions.active(connection, id).is_ok()
         {
-            self.set_rollback_only(&transaction_key(connection, id), &error.to_string());
+            self.set_rollback_only(&transaction_key(connection, id), &reason.into());
         }
     }
 
@@ -127,7 +124,7 @@ impl Machine {
             _ = self.transactions.forget(&key.1);
             return self.confirm(request, Err(error.clone()));
         }
-        match transaction.failure().or_else(|| error.map(ToString::to_string)) {
+        match transaction.failure().or_else(|| error.map(RollbackReason::from)) {
             Some(reason) => self.reject_decision(key, request, &reason),
             None => self.apply_decision(key, decision, request),
         }
@@ -223,7 +220,7 @@ impl Machine {
         self.cache.release(routed.message);
     }
 
-    fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &str) {
+    fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &RollbackReason) {
         self.roll_back(key.0, key, None, reason, Some(request));
     }
 
@@ -324,7 +321,7 @@ impl Machine {
         key: &TransactionKey,
         cause: Option<&Cause>,
     ) {
-        let reason = cause.map_or("requested by the client", |cause| &cause.text);
+        let reason = &RollbackReason::from(cause.map_or("requested by the client", |cause| &cause.text));
         if let Some((_, request)) = self.transactions.get_mut(key).and_then(|it| it.pending_decision()) {
             self.confirm(request, Err(rolled_back(key, reason)));
         }
@@ -339,7 +336,7 @@ impl Machine {
         owner: ConnectionKey,
         key: &TransactionKey,
         cause: Option<&Cause>,
-        reason: &str,
+        reason: &RollbackReason,
         rejected: Option<RequestId>,
     ) {
         let Some(mut transaction) = self.transactions.remove(key).expected() else { return };
@@ -364,7 +361,9 @@ impl Machine {
             acks: work.acks.into_iter(),
             earlier_queues: BTreeSet::new(),
             was_in_doubt,
-            cause: cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back")),
+            cause: cause
+                .cloned()
+                .unwrap_or_else(|| Cause::failed_commit("the transaction was rolled back", reason.is_full)),
             rejected: rejected.map(|request| (request, rolled_back(key, reason))),
         };
         if let Some(rest) = self.continue_rollback(rollback) {
@@ -439,6 +438,10 @@ fn settlement_cost(routed: &RoutedMessage) -> u64 {
     own + routed.forwards.iter().map(settlement_cost).sum::<u64>()
 }
 
-pub(super) fn rolled_back(key: &TransactionKey, reason: &str) -> ProviderError {
-    ProviderError::RolledBack { transaction: key.1.to_string(), reason: reason.to_owned() }
+pub(super) fn rolled_back(key: &TransactionKey, reason: &RollbackReason) -> ProviderError {
+    ProviderError::RolledBack {
+        transaction: key.1.to_string(),
+        reason: reason.text.clone(),
+        is_full: reason.is_full,
+    }
 }

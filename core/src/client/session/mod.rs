@@ -34,7 +34,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, CauseKind, Receipt};
+use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
 use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
@@ -89,7 +89,7 @@ const CLOSED: u8 = 2;
 struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
-    rollback_only: Option<String>,
+    rollback_only: Option<RollbackReason>,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
     xa_branches: Option<BTreeMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.

@@ -8,7 +8,7 @@
 //!
 //! - While an input exists, the running handler cannot reach the broker through the session. Its transacted sends
 //!   are held. Any other send or settlement first waits for the inputs ([`SessionInner::take_turn`]), so it can
-//!   neither overtake their outputs nor settle their deliveries.
+//!   neither overtake their outputs nor settle their deliveries. So does its send through any other session.
 //! - While an input exists, the session receives no redelivered message. Receiving it records an attempt, and
 //!   handling it may crash the process again.
 //! - The sends of several inputs go into one transaction, even in a non-transacted session. A rejected send can
@@ -87,6 +87,10 @@ pub(super) struct PipelineState {
 impl PipelineState {
     pub(super) fn is_empty(&self) -> bool {
         self.inputs == 0
+    }
+
+    fn has_turn(&self) -> bool {
+        self.is_empty() && !self.is_overtaken
     }
 }
 
@@ -242,7 +246,7 @@ impl Session {
     }
 
     /// Takes the running handler's message out of the pipeline: waits for the earlier messages, and submits the
-    /// handler's held sends. Does nothing if the session has no pipeline.
+    /// handler's held sends if this is its session. Does nothing outside a pipelined listener.
     ///
     /// # Errors
     /// Fails if a held send is rejected, or if an earlier message must be redelivered first.
@@ -251,7 +255,23 @@ impl Session {
         if is_handling_rejection() {
             return Ok(());
         }
+        Self::wait_for_earlier_messages().await?;
         self.inner.take_turn("send", HeldSends::Submit).await
+    }
+
+    /// Waits until the messages before that of the calling handler are settled, so that an output on another session
+    /// cannot overtake theirs. Returns at once outside a pipelined listener. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if an earlier message must be redelivered first.
+    #[doc(hidden)]
+    pub async fn wait_for_earlier_messages() -> Result<(), Error> {
+        match Self::current() {
+            Some(session) if !is_handling_rejection() => {
+                session.inner.take_turn("send", HeldSends::Keep).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the time since `start`, without the time that the running handler has waited for earlier messages.
@@ -339,6 +359,12 @@ impl Pipeline {
         self.session().state.lock().pipeline.is_overtaken
     }
 
+    /// Returns whether every message before that of the running handler is settled for good.
+    #[must_use]
+    pub fn has_turn(&self) -> bool {
+        self.session().state.lock().pipeline.has_turn()
+    }
+
     /// Returns whether there are no inputs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -348,6 +374,12 @@ impl Pipeline {
     /// Waits until there are no inputs. Cancel safe.
     pub async fn drain(&self) {
         self.session().drain_pipeline().await;
+    }
+
+    /// Waits until an input is dropped, unless there is none. Cancel safe.
+    pub async fn wait_for_progress(&self) {
+        let before = self.session().state.lock().pipeline.inputs;
+        self.session().wait_for_pipeline(|now| now.is_empty() || now.inputs < before).await;
     }
 
     /// Waits until the inputs are fewer than `prefetch` and within the size limit. Cancel safe.
@@ -377,7 +409,8 @@ impl Pipeline {
         let session = self.session();
         let is_transacted = self.0.is_transacted();
         let is_group = inputs.len() > 1;
-        let mut transaction = OpenTransaction::begin(session, is_transacted || is_group);
+        let has_sends = inputs.iter().any(|input| !input.outputs.sends.is_empty());
+        let mut transaction = OpenTransaction::begin(session, is_transacted || (is_group && has_sends));
         let sends: Vec<_> = {
             let state = &mut *session.state.lock();
             let submit =
@@ -517,6 +550,8 @@ impl Drop for OpenTransaction<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::client) enum HeldSends {
     Submit,
+    /// The operation is no part of the handler's transaction, so the message can still become an input.
+    Keep,
     /// The operation rolls back or releases the message, so it is allowed even if the handler is overtaken.
     Discard,
 }
@@ -547,13 +582,16 @@ impl SessionInner {
     }
 
     /// Waits until the earlier messages are settled, so that the caller can use the session directly. The running
-    /// handler's message then settles alone.
+    /// handler's message then settles alone, unless its held sends are kept.
     pub(in crate::client) async fn take_turn(
         &self,
         operation: &'static str,
         held: HeldSends,
     ) -> Result<(), Error> {
         if !self.has_pipeline() {
+            return Ok(());
+        }
+        if held == HeldSends::Keep && self.state.lock().pipeline.has_turn() {
             return Ok(());
         }
         // Boxing keeps the future of every send and ack small.
@@ -581,6 +619,9 @@ impl SessionInner {
             }
             if state.pipeline.is_overtaken {
                 return reject("an earlier message must be redelivered first; this message will follow it");
+            }
+            if held == HeldSends::Keep {
+                return Ok(());
             }
             let outputs = state.pipeline.held.take().unwrap_or_default();
             if outputs.sends.is_empty() {

@@ -1,6 +1,5 @@
 //! The send path shared by all producers of a session.
 
-use std::fmt::Display;
 use std::sync::Arc;
 
 use tokio::task::coop::consume_budget;
@@ -9,12 +8,14 @@ use super::super::SendOptions;
 use super::super::handler::is_in_handler;
 use super::super::producer::{ProducerIdentity, set_send_headers};
 use super::pipeline::is_handling_rejection;
-use super::{AcknowledgeMode, HeldSends, SessionInner, SessionState};
+use super::{AcknowledgeMode, HeldSends, Session, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
 use crate::message::{DeliveryMode, Message};
-use crate::provider::{Capability, Command, Confirmation, ProviderError, Receipt, SendMessage};
+use crate::provider::{
+    Capability, Command, Confirmation, ProviderError, Receipt, RollbackReason, SendMessage,
+};
 use crate::schedule::needs_scheduler;
 
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
@@ -117,6 +118,8 @@ impl SessionInner {
                 return Ok(id);
             }
             self.take_turn("send", HeldSends::Submit).await?;
+        } else {
+            Session::wait_for_earlier_messages().await?;
         }
         let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
         match completion {
@@ -245,10 +248,10 @@ pub(super) struct SendGuard<'a> {
 }
 
 impl SendGuard<'_> {
-    pub(super) fn mark_rollback_only(&self, reason: impl Display) {
+    pub(super) fn mark_rollback_only(&self, reason: impl Into<RollbackReason>) {
         let mut state = self.session.state.lock();
         if state.transaction == self.transaction {
-            state.rollback_only.get_or_insert_with(|| reason.to_string());
+            state.rollback_only.get_or_insert_with(|| reason.into());
         }
     }
 
@@ -263,7 +266,9 @@ impl Drop for SendGuard<'_> {
             return;
         }
         match self.destination {
-            Some(destination) => self.mark_rollback_only(format_args!("a send to {destination} was dropped")),
+            Some(destination) => {
+                self.mark_rollback_only(format!("a send to {destination} was dropped").as_str())
+            }
             None => self.mark_rollback_only("a send was dropped"),
         }
     }

@@ -8,7 +8,7 @@ use super::settlement::remove_if_settled;
 use super::{SessionInner, SessionState, confirm_all};
 use crate::error::Error;
 use crate::id::{SubscriptionId, TransactionId};
-use crate::provider::{AckKind, Cause, Command, Confirmation, ProviderError, Receipt};
+use crate::provider::{AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason};
 
 /// A range of deliveries: the subscription id, the first delivery number and the last delivery number.
 pub(super) type Range = (SubscriptionId, u64, u64);
@@ -36,7 +36,7 @@ impl SessionInner {
             }
             Submission::Rollback { reason, receipts } => {
                 confirm_all(receipts).await?;
-                Err(Error::TransactionRolledBack { reason })
+                Err(Error::TransactionRolledBack { reason: reason.text, is_full: reason.is_full })
             }
         }
     }
@@ -45,7 +45,8 @@ impl SessionInner {
         let mut state = self.state.lock();
         self.check_usable("commit")?;
         if let Some(reason) = state.rollback_only.take() {
-            let cause = Cause::failure(format!("the transaction was rolled back: {reason}"));
+            let text = format!("the transaction was rolled back: {}", reason.text);
+            let cause = Cause::failed_commit(text, reason.is_full);
             return Ok(Submission::Rollback {
                 receipts: self.submit_rollback(&mut state, None, cause),
                 reason,
@@ -68,7 +69,10 @@ impl SessionInner {
         ranges: Vec<Range>,
         outcome: Result<Confirmation, ProviderError>,
     ) -> Result<(), Error> {
-        let cause = outcome.as_ref().err().map(|error| Cause::failure(format!("the commit failed: {error}")));
+        let cause = outcome
+            .as_ref()
+            .err()
+            .map(|error| Cause::failed_commit(format!("the commit failed: {error}"), error.is_full()));
         self.finish_ranges(ranges, cause.as_ref());
         outcome.map(drop).map_err(Error::from)
     }
@@ -124,7 +128,7 @@ impl SessionInner {
     ) -> Vec<Receipt> {
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
-        state.rollback_only = if is_xa { Some("a received message was released".to_owned()) } else { None };
+        state.rollback_only = if is_xa { Some("a received message was released".into()) } else { None };
         let rollback = if !is_xa && let Some(transaction) = state.transaction.take() {
             let cause = Some(cause.clone());
             Some(self.connection.submit(Command::Rollback { transaction, cause }))
@@ -150,7 +154,7 @@ enum Submission {
     Commit(Commit),
     /// A rollback, submitted because a failed send had marked the transaction rollback-only.
     Rollback {
-        reason: String,
+        reason: RollbackReason,
         receipts: Vec<Receipt>,
     },
 }

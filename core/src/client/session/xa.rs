@@ -102,7 +102,7 @@ impl XaSession {
         };
         if let Some(reason) = rollback_only {
             self.rollback(xid).await?;
-            return Err(Error::TransactionRolledBack { reason });
+            return Err(Error::TransactionRolledBack { reason: reason.text, is_full: reason.is_full });
         }
         Ok(receipt.await.map(drop)?)
     }

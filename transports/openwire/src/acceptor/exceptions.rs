@@ -10,7 +10,7 @@ use corriere_core::text::Escaped;
 use crate::codec::conversion::ConversionError;
 use crate::codec::structures::{JavaException, Throwable};
 use crate::durable;
-use crate::extensions::{ExtensionError, truncate};
+use crate::extensions::{ExtensionError, FULL_PREFIX, truncate};
 
 /// The exception sent to a client whose command was rejected.
 #[derive(Clone, Debug)]
@@ -72,6 +72,9 @@ impl From<ProviderError> for Rejection {
             ProviderError::InvalidMessage(_) => JavaException::MessageFormat,
             ProviderError::ClientIdInUse { .. } => JavaException::InvalidClientId,
             _ if error.is_resource_exhausted() => JavaException::ResourceAllocation,
+            ProviderError::RolledBack { is_full: true, .. } => {
+                return Self::new(JavaException::TransactionRolledBack, format_args!("{FULL_PREFIX}{error}"));
+            }
             ProviderError::RolledBack { .. } => JavaException::TransactionRolledBack,
             _ => JavaException::Jms,
         };

@@ -8,6 +8,7 @@ use corriere_core::{Destination, MessageId};
 
 use crate::codec::structures::{JavaException, Throwable};
 use crate::durable;
+use crate::extensions::FULL_PREFIX;
 
 /// Describes what a request was for, so that an exception from the broker can be mapped to a specific
 /// `ProviderError`.
@@ -54,6 +55,7 @@ pub(super) fn to_provider_error(
     if let Some(reason) = reason.strip_prefix(ProviderError::QUOTA_PREFIX) {
         return ProviderError::QuotaExceeded { reason: reason.to_owned() };
     }
+    let is_full = reason.starts_with(FULL_PREFIX);
     match (kind, context) {
         _ if &*class == STOPPED => ProviderError::Stopped { broker: peer.to_owned(), reason },
         (Some(JavaException::Security | JavaException::JmsSecurity), _) => ProviderError::Security { reason },
@@ -88,17 +90,17 @@ pub(super) fn to_provider_error(
         }
         (Some(JavaException::TransactionRolledBack), RequestContext::Send { message_id, .. }) => {
             let transaction = format!("of message {}", to_text(message_id.as_ref()));
-            ProviderError::RolledBack { transaction, reason }
+            ProviderError::RolledBack { transaction, reason, is_full }
         }
         (Some(JavaException::Xa), RequestContext::Xa(branch)) => match xa_code {
-            XaCode::RolledBack => ProviderError::RolledBack { transaction: branch.clone(), reason },
+            XaCode::RolledBack => ProviderError::RolledBack { transaction: branch.clone(), reason, is_full },
             code => ProviderError::Xa { code, reason },
         },
         // ActiveMQ throws `XAException` for local transactions too.
         (
             Some(JavaException::TransactionRolledBack | JavaException::Xa),
             RequestContext::Transaction(transaction),
-        ) => ProviderError::RolledBack { transaction: transaction.clone(), reason },
+        ) => ProviderError::RolledBack { transaction: transaction.clone(), reason, is_full },
         _ => ProviderError::Remote { exception: class.to_string(), reason },
     }
 }

@@ -173,6 +173,7 @@ impl Router {
             Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
                 transaction: id.to_string(),
                 reason: format!("{error}; RabbitMQ may have accepted other messages of the transaction"),
+                is_full: error.is_full(),
             })),
         });
     }
