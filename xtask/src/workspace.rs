@@ -74,7 +74,7 @@ impl Workspace {
                         "{}: unknown test module `{entry}` in group `{group}`",
                         package.manifest_path
                     );
-                    args.push(format!("{module}::"));
+                    args.push(format!("{}::", module.replace('/', "::")));
                 }
                 entries.push(args);
             }

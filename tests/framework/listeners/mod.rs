@@ -13,6 +13,7 @@ mod failures;
 mod header_names;
 mod in_progress;
 mod middleware;
+mod model;
 mod observability;
 mod pipeline;
 mod prefetch;
