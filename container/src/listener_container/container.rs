@@ -160,7 +160,7 @@ impl ListenerContainer {
         let lower = shared.pool().concurrency().lower();
         tokio::select! {
             // The watch senders are owned by `shared`, so neither channel can close during this wait.
-            _ = summary.wait_for(|summary| summary.subscribed >= lower) => {}
+            _ = summary.wait_for(|summary| summary.ready >= lower) => {}
             _ = state.wait_for(|state| *state != ContainerState::Running) => {}
         }
     }

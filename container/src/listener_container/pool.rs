@@ -62,6 +62,8 @@ pub(super) struct Summary {
     /// The workers that can take a new message: they are neither busy nor waiting for a redelivery.
     pub(super) available: usize,
     pub(super) subscribed: usize,
+    /// The workers that are subscribed, or have closed their consumer only until their handler returns.
+    pub(super) ready: usize,
 }
 
 impl Pool {
@@ -85,6 +87,7 @@ impl Pool {
             busy: count(|worker| worker.invocation.is_some() || worker.settling.is_some()),
             available: count(Entry::is_available),
             subscribed: count(|worker| worker.subscribed),
+            ready: count(|worker| worker.subscribed || worker.invocation.is_some()),
         }
     }
 
@@ -243,6 +246,6 @@ mod tests {
         assert!(pool.retire_surplus(first));
         assert!(!pool.retire_surplus(second));
         assert!(!pool.contains(first) && pool.contains(second));
-        assert_eq!(pool.summary(), Summary { workers: 1, busy: 0, available: 1, subscribed: 0 });
+        assert_eq!(pool.summary(), Summary { workers: 1, busy: 0, available: 1, subscribed: 0, ready: 0 });
     }
 }
