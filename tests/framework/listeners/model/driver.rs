@@ -63,7 +63,7 @@ impl Driver {
         for &(calls, fault) in &scenario.faults {
             self.consume_until(|| self.history.lock().unwrap().calls.len() >= calls || self.is_empty("in"))
                 .await;
-            self.tick(fault.ticks).await;
+            self.stall(fault.ticks).await;
             match fault.interruption {
                 None => {}
                 Some(Interruption::LostConnection) => app.drop_connections(),
@@ -103,6 +103,17 @@ impl Driver {
         for _ in 0..ticks {
             tokio::time::sleep(Duration::from_millis(1)).await;
             self.clock.advance(secs(1));
+        }
+    }
+
+    /// Leaves the outputs unconsumed until none has arrived for `ticks`, or the listener has finished.
+    async fn stall(&self, ticks: u64) {
+        let enqueued = || self.broker.counts(&queue("out")).unwrap_or_default().enqueued;
+        let mut quiet_ticks = 0;
+        while quiet_ticks < ticks && !self.is_empty("in") {
+            let before = enqueued();
+            self.tick(1).await;
+            quiet_ticks = if enqueued() == before { quiet_ticks + 1 } else { 0 };
         }
     }
 

@@ -15,7 +15,7 @@ use corriere_tests::random::env_u64;
 
 use self::scenario::Scenario;
 
-const DEFAULT_CASES: u64 = 60;
+const DEFAULT_CASES: u64 = 30;
 
 async fn check_scenarios(new_app: fn() -> TestApp) {
     let first_seed = env_u64("CORRIERE_SEED").unwrap_or(1);

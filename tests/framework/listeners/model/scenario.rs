@@ -61,6 +61,7 @@ pub(super) enum Ending {
 /// A period in which nobody consumes the outputs, so that their queue fills up and sends time out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fault {
+    /// How long the period lasts after the queue has stopped growing.
     pub(super) ticks: u64,
     /// What happens at the end of the period.
     pub(super) interruption: Option<Interruption>,
@@ -85,7 +86,7 @@ impl Scenario {
             concurrency: pick(random, &["1", "1", "1", "1-3", "3-3"]),
             prefetch: pick(random, &[None, None, Some(1), Some(8), Some(100), Some(100)]),
             full_policy: pick(random, &["block", "block", "fail"]),
-            capacity: pick(random, &[4, 4, 1_000]),
+            capacity: pick(random, &[3, 3, 3, 1_000]),
             scripts: Vec::new(),
             faults: Vec::new(),
         };
@@ -94,8 +95,8 @@ impl Scenario {
         for _ in 0..random.between(1, 3) {
             let interruption =
                 if interruptions.is_empty() { None } else { Some(pick(random, &interruptions)) };
-            let fault = Fault { ticks: pick(random, &[0, 5, 20]), interruption };
-            scenario.faults.push((random.below(messages / 2) as usize, fault));
+            let fault = Fault { ticks: pick(random, &[0, 5, 50, 50]), interruption };
+            scenario.faults.push((random.below(messages / 3) as usize, fault));
         }
         scenario.faults.sort_by_key(|(calls, _)| *calls);
 
@@ -105,7 +106,7 @@ impl Scenario {
         // Each scenario omits most behaviours, because one that drains the pipeline would hide the others.
         let actions =
             [Action::Yield, Action::Forward, Action::SendBatch, Action::SendDetached, Action::Request];
-        let actions = subset(random, &actions);
+        let actions = if random.one_in(4) { Vec::new() } else { subset(random, &actions) };
         let failures = subset(random, &[Failure::Error, Failure::Panic, Failure::Hang]);
         let rare_endings = subset(random, &[Ending::Acknowledge, Ending::InvalidReply]);
         for id in 0..messages as usize {
