@@ -20,6 +20,7 @@ mod mailbox;
 mod password_source;
 pub mod quota;
 mod receipt;
+mod rollback;
 mod scheme;
 mod subscription_kind;
 
@@ -44,6 +45,7 @@ pub use mailbox::{
 };
 pub use password_source::{Password, PasswordSource};
 pub use receipt::{Confirmation, Confirmer, Receipt};
+pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 

@@ -44,7 +44,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, CauseKind, Receipt};
+use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
 
 pub use crate::provider::AcknowledgeMode;
 pub use browser::QueueBrowser;
@@ -104,7 +104,7 @@ const CLOSED: u8 = 2;
 struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
-    rollback_only: Option<String>,
+    rollback_only: Option<RollbackReason>,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
@@ -415,6 +415,8 @@ impl SessionInner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeldSends {
     Submit,
+    /// The operation is no part of the handler's transaction, so the message can still become an input.
+    Keep,
     /// The operation rolls back or releases the message, so it is allowed even if the handler is overtaken.
     Discard,
 }
