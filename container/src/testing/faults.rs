@@ -11,6 +11,7 @@ use corriere_core::provider::{
 use corriere_core::{Clock, Destination};
 use parking_lot::Mutex;
 
+use super::transport::Endpoint;
 use crate::application::TEST_SCHEME;
 
 /// The providers of the running test applications, by address.
@@ -31,6 +32,7 @@ fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
 #[derive(Debug)]
 pub(super) struct FaultProvider {
     broker: String,
+    endpoint: Arc<Endpoint>,
     clock: Clock,
     /// The pending injected send failures. Each entry makes one send to that destination fail.
     failing_sends: Arc<Mutex<Vec<Destination>>>,
@@ -39,9 +41,15 @@ pub(super) struct FaultProvider {
 
 impl FaultProvider {
     /// Creates a fault-injecting provider for the embedded broker named `broker`, and adds it to `PROVIDERS`.
-    pub(super) fn register(broker: &str, clock: Clock) -> Arc<Self> {
+    pub(super) fn register(broker: &str, endpoint: Endpoint, clock: Clock) -> Arc<Self> {
         let (failing_sends, connections) = Default::default();
-        let provider = Arc::new(Self { broker: broker.to_owned(), clock, failing_sends, connections });
+        let provider = Arc::new(Self {
+            broker: broker.to_owned(),
+            endpoint: Arc::new(endpoint),
+            clock,
+            failing_sends,
+            connections,
+        });
         let mut providers = PROVIDERS.lock();
         providers.retain(|_, provider| provider.strong_count() > 0);
         providers.insert(broker.to_owned(), Arc::downgrade(&provider));
@@ -82,12 +90,13 @@ impl Provider for FaultProvider {
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let sink = Arc::new(FaultSink(Mutex::new(Some(sink))));
-        let broker = provider_for("vm", &self.broker)?.connect(options, Arc::clone(&sink) as _).await?;
+        let broker = self.endpoint.provider()?.connect(options, Arc::clone(&sink) as _).await?;
         let connection = Arc::new(FaultConnection {
             capabilities: broker.capabilities(),
             broker: Mutex::new(Some(broker)),
             sink,
             failing_sends: Arc::clone(&self.failing_sends),
+            _endpoint: Arc::clone(&self.endpoint),
         });
         self.connections.lock().push(Arc::downgrade(&connection));
         Ok(connection)
@@ -101,6 +110,8 @@ struct FaultConnection {
     broker: Mutex<Option<Arc<dyn ProviderConnection>>>,
     sink: Arc<FaultSink>,
     failing_sends: Arc<Mutex<Vec<Destination>>>,
+    /// Keeps the port open for an application that outlives its test harness.
+    _endpoint: Arc<Endpoint>,
 }
 
 impl FaultConnection {

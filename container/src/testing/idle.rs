@@ -163,7 +163,7 @@ impl RunningTestApp {
     }
 
     fn container(&self, listener: &ListenerDef) -> ListenerContainer {
-        self.instance.application.container(listener.id).unwrap_or_else(|| {
+        self.application().container(listener.id).unwrap_or_else(|| {
             panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
         })
     }

@@ -15,6 +15,7 @@ mod running_app;
 mod sagas;
 mod setup;
 mod stats;
+mod transport;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -32,6 +33,7 @@ use crate::observability::logging;
 pub use running_app::RunningTestApp;
 use setup::{Customizer, Setup};
 pub use stats::{CountAssertion, ListenerStats};
+use transport::Transport;
 
 /// Initial time of the test clock: 2026-01-01T00:00:00Z.
 const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
@@ -46,6 +48,7 @@ pub struct TestApp {
     /// Functions that customize the application builder, in the order in which they were added.
     customizers: Vec<Customizer>,
     listeners: Vec<ListenerDef>,
+    transport: Transport,
 }
 
 impl std::fmt::Debug for TestApp {
@@ -70,6 +73,7 @@ impl TestApp {
             overrides: Vec::new(),
             customizers: Vec::new(),
             listeners: Vec::new(),
+            transport: Transport::Vm,
         }
     }
 
@@ -130,6 +134,15 @@ impl TestApp {
         self
     }
 
+    /// Connects the application to the test broker over OpenWire on a free port of 127.0.0.1, as it would connect to
+    /// a server. By default, it connects in process, like `vm://`. The manual clock and the injected faults work
+    /// in both cases.
+    #[cfg(feature = "openwire")]
+    pub fn over_tcp(mut self) -> Self {
+        self.transport = Transport::Tcp;
+        self
+    }
+
     /// Starts the application.
     ///
     /// # Panics
@@ -140,8 +153,15 @@ impl TestApp {
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
-        let Self { document, customizers, listeners, .. } = self;
-        let setup = Setup { document, customizers, listeners, databases, clock: Clock::manual(START_TIME) };
+        let Self { document, customizers, listeners, transport, .. } = self;
+        let setup = Setup {
+            document,
+            customizers,
+            listeners,
+            transport,
+            databases,
+            clock: Clock::manual(START_TIME),
+        };
         RunningTestApp::new(setup.start(SimFileSystem::new(), "").await)
     }
 }

@@ -1,10 +1,13 @@
 //! Simulated crashes and restarts of a test application.
 
+use std::sync::Arc;
+
 use corriere_broker::Broker;
 use corriere_store::fs::CrashMode;
 
 use super::running_app::RunningTestApp;
 use super::setup::Instance;
+use crate::application::Application;
 use crate::listener_container::ListenerContainer;
 
 impl RunningTestApp {
@@ -41,23 +44,48 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the restart fails.
     pub async fn restart(self) -> Self {
-        let Instance { setup, files, application, broker, .. } = self.instance;
-        application.stop().await;
+        let Instance { setup, files, broker, .. } = self.stop().await.instance;
         stop(broker).await;
         // Invalidate any file handles that are still open.
         Self::new(setup.start(files.crash(CrashMode::Process), " after the restart").await)
     }
 
+    /// Stops the application gracefully while its broker and clock continue, as in an outage of a service that uses
+    /// a remote broker. Does nothing if the application is already stopped.
+    ///
+    /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods that need the
+    /// application, such as [`RunningTestApp::idle`], panic.
+    pub async fn stop(mut self) -> Self {
+        if let Some(application) = self.instance.application.take() {
+            application.stop().await;
+        }
+        self
+    }
+
+    /// Starts the application again after [`RunningTestApp::stop`]. The databases and the beans registered by the
+    /// test are preserved. Configured beans, listeners and their `acked` and `failed` counts are recreated.
+    ///
+    /// # Panics
+    /// Panics if the application is running, or if startup fails.
+    pub async fn start(mut self) -> Self {
+        let Instance { setup, application, outcomes, faults, .. } = &mut self.instance;
+        assert!(application.is_none(), "the application is already running; call `stop` first");
+        *outcomes = Arc::default();
+        *application = Some(setup.start_application(faults, outcomes, " after the stop").await);
+        self
+    }
+
     async fn crash_and_restart(self, mode: CrashMode, context: &str) -> Self {
-        let Self { instance: Instance { setup, files, application, broker, .. }, template } = self;
+        let Self { instance: Instance { setup, files, application, broker, .. }, template, .. } = self;
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
-        let kills: Vec<_> = application.containers().iter().map(ListenerContainer::kill).collect();
+        let containers = application.as_ref().map(Application::containers).unwrap_or_default();
+        let kills: Vec<_> = containers.iter().map(ListenerContainer::kill).collect();
         stop(broker).await;
         for kill in kills {
             kill.await;
         }
-        drop((application, template));
+        drop((containers, application, template));
         Self::new(setup.start(surviving_files, context).await)
     }
 }

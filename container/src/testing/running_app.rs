@@ -11,8 +11,9 @@ use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::setup::Instance;
+use super::setup::{Instance, STOPPED};
 use crate::application::Application;
+use crate::config::Destinations;
 
 /// Timeout for every wait in the harness. The test fails if the timeout expires.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,17 +25,19 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct RunningTestApp {
     pub(super) instance: Instance,
     pub(super) template: JmsTemplate,
+    destinations: Destinations,
 }
 
 impl RunningTestApp {
     pub(super) fn new(instance: Instance) -> Self {
         let url = format!("vm://{}", instance.broker.name());
         let factory = ConnectionFactory::from_url(&url).unwrap_or_else(|error| panic!("{error}"));
+        let destinations = instance.application().destinations().clone();
         let template = JmsTemplate::builder(factory)
-            .destination_resolver(Arc::new(instance.application.destinations().clone()))
+            .destination_resolver(Arc::new(destinations.clone()))
             .build()
             .unwrap_or_else(|error| panic!("{error}"));
-        Self { instance, template }
+        Self { instance, template, destinations }
     }
 
     /// Sends a value as JSON and waits for the broker to confirm it.
@@ -162,7 +165,7 @@ impl RunningTestApp {
     #[must_use]
     #[track_caller]
     pub fn bean<T: Clone + 'static>(&self, name: &str) -> T {
-        self.instance.application.bean(name).unwrap_or_else(|error| panic!("{error}"))
+        self.application().bean(name).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns the only bean of type `T`. See [`Application::bean_by_type`].
@@ -172,7 +175,7 @@ impl RunningTestApp {
     #[must_use]
     #[track_caller]
     pub fn bean_by_type<T: Clone + 'static>(&self) -> T {
-        self.instance.application.bean_by_type().unwrap_or_else(|error| panic!("{error}"))
+        self.application().bean_by_type().unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns a template that is connected to the test broker and uses the application's destination names.
@@ -182,9 +185,13 @@ impl RunningTestApp {
     }
 
     /// Returns the underlying application.
+    ///
+    /// # Panics
+    /// Panics if the application is [stopped](Self::stop).
+    #[track_caller]
     #[must_use]
     pub fn application(&self) -> &Application {
-        &self.instance.application
+        self.instance.application()
     }
 
     /// Returns the test broker.
@@ -202,15 +209,16 @@ impl RunningTestApp {
 
     /// Consumes the harness and returns the application, so that the test can stop it. The test broker keeps
     /// running until its last handle is dropped.
+    ///
+    /// # Panics
+    /// Panics if the application is [stopped](Self::stop).
     #[must_use]
     pub fn into_application(self) -> Application {
-        self.instance.application
+        self.instance.application.expect(STOPPED)
     }
 
     fn resolve(&self, destination: &DestinationRef) -> Destination {
-        destination
-            .resolve(self.instance.application.destinations())
-            .unwrap_or_else(|error| panic!("{error}"))
+        destination.resolve(&self.destinations).unwrap_or_else(|error| panic!("{error}"))
     }
 }
 

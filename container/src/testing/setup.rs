@@ -12,6 +12,7 @@ use corriere_journal::{JournalStore};
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
+use super::transport::Transport;
 use crate::application::{
     Application, ApplicationBuilder, SAGA_DATABASE_KEY, broker_settings, journal_options, saga_database_url,
 };
@@ -24,6 +25,7 @@ const DIRECTORY: &str = "/test";
 const MAX_FILE_LENGTH: u64 = 1 << 20;
 const DATABASE_HINT: &str = "\nnote: a test replaces each configured database with an empty SQLite database; \
     to use another one, call `.set(\"data_sources.NAME.url\", url)`";
+pub(super) const STOPPED: &str = "the application is stopped; call `start` first";
 
 /// A callback that customizes the application builder each time the test application starts.
 pub(super) type Customizer = Box<dyn Fn(ApplicationBuilder) -> ApplicationBuilder + Send + Sync>;
@@ -34,20 +36,29 @@ pub(super) struct Setup {
     /// Functions that customize the application builder. They are applied in order on every start.
     pub(super) customizers: Vec<Customizer>,
     pub(super) listeners: Vec<ListenerDef>,
+    pub(super) transport: Transport,
     /// The directory of the databases that replace the configured ones.
     pub(super) databases: Option<TempDir>,
     pub(super) clock: Clock,
 }
 
-/// The state of a test application between one start and the next stop or crash.
+/// The state of a test application during one run of its broker.
 pub(super) struct Instance {
     pub(super) setup: Setup,
     pub(super) files: SimFileSystem,
-    pub(super) application: Application,
+    /// The application, or `None` while the test has stopped it.
+    pub(super) application: Option<Application>,
     pub(super) broker: Broker,
     pub(super) config: BrokerConfig,
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
+}
+
+impl Instance {
+    #[track_caller]
+    pub(super) fn application(&self) -> &Application {
+        self.application.as_ref().expect(STOPPED)
+    }
 }
 
 impl Setup {
@@ -71,11 +82,22 @@ impl Setup {
         let broker = Broker::start(&name, config.clone(), Arc::new(store), self.clock.clone())
             .unwrap_or_else(|error| panic!("cannot start the test broker{context}: {error}"));
 
-        let faults = FaultProvider::register(&name, self.clock.clone());
+        let faults = FaultProvider::register(&name, self.transport.open(&broker).await, self.clock.clone());
         let outcomes = Arc::new(OutcomeRecorder::default());
+        let application = Some(self.start_application(&faults, &outcomes, context).await);
+        Instance { setup: self, files, application, broker, config, outcomes, faults }
+    }
+
+    /// Starts the application on the running broker behind `faults`.
+    pub(super) async fn start_application(
+        &mut self,
+        faults: &FaultProvider,
+        outcomes: &Arc<OutcomeRecorder>,
+        context: &str,
+    ) -> Application {
         let mut builder = Application::from_document(self.document.clone())
             .connected_to(faults.url())
-            .observed_by(Arc::clone(&outcomes) as _)
+            .observed_by(Arc::clone(outcomes) as _)
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
         for customize in &self.customizers {
@@ -86,11 +108,10 @@ impl Setup {
             builder = builder.set(SAGA_DATABASE_KEY, saga_database_url(directory.path()));
         }
         let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
-        let application = builder
+        builder
             .treat_beans_as_fakes()
             .start()
             .await
-            .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
-        Instance { setup: self, files, application, broker, config, outcomes, faults }
+            .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"))
     }
 }

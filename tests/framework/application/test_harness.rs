@@ -140,3 +140,26 @@ async fn dead_letter_lookup_uses_the_dlq_from_the_destination_policy(app: TestAp
     assert_eq!(app.dead_letters("orders").await.len(), 1);
     app.is_empty("ActiveMQ.DLQ");
 }
+
+#[corriere::test]
+async fn broker_and_clock_continue_while_the_application_is_stopped(app: TestApp) {
+    for app in [app, TestApp::new().over_tcp()] {
+        let app = app.listeners([on_order::DEF]).start().await.stop().await;
+        app.template().to("orders").time_to_live(secs(5)).convert_and_send(&Order { id: 1 }).await.unwrap();
+        app.send("orders", &Order { id: 2 }).await;
+        app.advance(secs(10));
+        app.is_empty("receipts");
+
+        let app = app.start().await;
+        app.settled(on_order::DEF).await.acked().times(1);
+        assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 2 });
+    }
+}
+
+#[corriere::test]
+async fn application_recovers_from_faults_over_tcp(app: TestApp) {
+    let app = app.over_tcp().listeners([on_order::DEF]).start().await.crash().await;
+    app.drop_connections();
+    app.send("orders", &Order { id: 1 }).await;
+    assert_eq!(app.take_one::<Receipt>("receipts").await, Receipt { order: 1 });
+}
