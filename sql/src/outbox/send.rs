@@ -3,10 +3,10 @@
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Message, MessageError, MessageId, Schedule, Value};
+use corriere_store::encode_message;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;
-use corriere_store::{encode_message};
 
 use super::driver::Driver;
 use super::keys::{self, MESSAGE_KEY};
@@ -125,9 +125,8 @@ pub(crate) async fn insert<DB: Driver>(
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     if schedule.is_some() && !key.is_empty() {
         // The relay sends the message under a new id, but the application cancels it with this one.
-        message
-            .set_property(ORIGINAL_JOB_ID, key.as_str())
-            .map_err(|error| sqlx::Error::Encode(error.into()))?;
+        // The properties are read-only if a handler forwards the message that it received.
+        message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
     }
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
