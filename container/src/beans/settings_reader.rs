@@ -10,7 +10,7 @@ use serde::de::{
 use serde::forward_to_deserialize_any;
 
 use super::settings_error::SettingsError;
-use crate::config::{boolean, external_redaction, parse_list};
+use crate::config::{boolean, external_redaction, parse_duration, parse_list};
 
 /// A serde deserializer for a single value in a bean's settings.
 pub(super) struct SettingsReader(Value);
@@ -184,6 +184,26 @@ impl<'de> Deserializer<'de> for SettingsReader {
         })
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, SettingsError> {
+        // Serde reads a `Duration` as a struct, but the configuration writes it as text.
+        let is_duration = name == "Duration" && fields == ["secs", "nanos"];
+        if !is_duration || matches!(self.0.kind, ValueKind::Table(_)) {
+            return self.deserialize_any(visitor);
+        }
+        self.read(|value| {
+            let Some(duration) = parse_duration(&value.to_string()) else {
+                return Err(SettingsError::invalid_type(unexpected(&value), &"a duration, such as \"20s\""));
+            };
+            let parts = [duration.as_secs(), duration.subsec_nanos().into()];
+            visitor.visit_seq(SeqDeserializer::new(parts.into_iter()))
+        })
+    }
+
     numbers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -193,7 +213,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
     strings! { deserialize_char deserialize_str deserialize_string }
 
     forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct tuple tuple_struct map struct identifier ignored_any
+        bytes byte_buf unit unit_struct tuple tuple_struct map identifier ignored_any
     }
 }
 
