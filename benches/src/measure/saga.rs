@@ -72,7 +72,7 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
     let database = Database::postgres();
     let plain = ListenerDef::new("deposits", update).queue(DEPOSITS.name());
     let builder = Application::builder()
-        .listeners(if inbox { vec![plain] } else { Account::DEFS.to_vec() })
+        .listeners(if inbox { plain } else { Account::DEFS })
         .data_directory(directory)
         .set("data_sources.db.url", database.url())
         .set("listeners.deposits.concurrency", format!("{workers}-{workers}"))

@@ -6,7 +6,7 @@ use std::panic::Location;
 
 use parking_lot::Mutex;
 
-use super::{BoxFuture, Handler, IntoHandler, Invocation, Outcome, PayloadTypes};
+use super::{BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadTypes};
 use crate::beans::{BeanArgument, BeanRequest};
 use crate::config::ListenerDefaults;
 
@@ -17,6 +17,9 @@ use crate::config::ListenerDefaults;
 ///
 /// Settings that the definition omits are taken from the `[listener_containers.NAME]` configuration table. A
 /// `[listeners.ID]` table overrides the definition.
+///
+/// The constant `DEFS` of a saga, or of a function with several attributes, is a group of definitions. It has this type
+/// too, so that `listeners([Checkout::DEFS, on_order::DEF])` can mix both. Iterate over a group to get its members.
 #[derive(Clone, Debug)]
 pub struct ListenerDef {
     /// The listener id. Default: the function name.
@@ -46,6 +49,9 @@ pub struct ListenerDef {
     /// The code that handles each message.
     #[doc(hidden)]
     pub handler: Handler,
+    /// A function that returns the members, if this is a group.
+    #[doc(hidden)]
+    pub members: Option<fn() -> Vec<Self>>,
 }
 
 impl ListenerDef {
@@ -80,10 +86,36 @@ impl ListenerDef {
             saga: None,
             payload_types: PayloadTypes::default,
             handler: handler.into_handler(),
+            members: None,
         }
     }
 
-    /// Changes the id, so that the same handler can be registered more than once.
+    /// Creates a group, whose settings apply to each of its members.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn group(members: fn() -> Vec<Self>) -> Self {
+        Self {
+            id: "",
+            module: "",
+            location: "",
+            settings: Cow::Borrowed(&[]),
+            beans: &[],
+            replies: false,
+            blocking: false,
+            batch: false,
+            saga: None,
+            payload_types: PayloadTypes::default,
+            handler: Handler::Function(|_| {
+                Box::pin(async {
+                    Outcome::Failed(ListenerError::from("a group of listeners has no handler"))
+                })
+            }),
+            members: Some(members),
+        }
+    }
+
+    /// Changes the id, so that the same handler can be registered more than once. The id of a group becomes a prefix
+    /// of its members' ids.
     #[must_use]
     pub fn with_id(self, id: impl AsRef<str>) -> Self {
         Self { id: intern(id.as_ref()), ..self }
@@ -144,6 +176,27 @@ impl ListenerDef {
         let mut all: Vec<Self> = inventory::iter::<ListenerRegistration>().map(|found| found.0()).collect();
         all.sort_by_key(|listener| (listener.module, listener.id));
         all
+    }
+}
+
+/// Yields the members of a group, or else the definition itself.
+impl IntoIterator for ListenerDef {
+    type Item = Self;
+    type IntoIter = std::vec::IntoIter<Self>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        let Some(members) = self.members else { return vec![self].into_iter() };
+        let mut listeners = Vec::new();
+        for mut member in members() {
+            if !self.id.is_empty() {
+                member.id = intern(&format!("{}_{}", self.id, member.id));
+            }
+            for (key, value) in self.settings.iter() {
+                member = member.set(key, value.clone());
+            }
+            listeners.push(member);
+        }
+        listeners.into_iter()
     }
 }
 

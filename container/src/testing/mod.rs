@@ -19,8 +19,8 @@ mod transport;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use corriere_store::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
+use corriere_store::fs::SimFileSystem;
 use tempfile::TempDir;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
@@ -102,7 +102,7 @@ impl TestApp {
 
     /// Adds listeners that are started with the test application.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
-        self.listeners.extend(listeners);
+        self.listeners.extend(listeners.into_iter().flatten());
         self
     }
 

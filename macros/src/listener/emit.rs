@@ -115,6 +115,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             payload_types: #payload_types
                 #(.sending(#sent, #private::PayloadProbe::of(&#sent).strip_wrapper().payload_type()))*,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),
+            members: ::core::option::Option::None,
         }
     }
 }

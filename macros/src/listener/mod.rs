@@ -52,7 +52,8 @@ fn expand_function(arguments: TokenStream, item: &mut ItemFn) -> Result<TokenStr
         quote! {
             impl #owner {
                 /// All of the function's listener definitions, in attribute order.
-                pub const DEFS: [::corriere::__private::ListenerDef; #count] = [#(Self::#names),*];
+                pub const DEFS: ::corriere::__private::ListenerDef =
+                    ::corriere::__private::ListenerDef::group(|| ::std::vec![#(Self::#names),*]);
             }
         }
     });

@@ -22,7 +22,7 @@ async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp
     assert_eq!(names.collect::<Vec<_>>(), ["billing", "search", "old-archive"]);
 
     let (template, registry) = (app.application().template().unwrap(), app.application().listener_registry());
-    let ids = forward::DEFS.map(|listener| listener.id);
+    let ids: Vec<_> = forward::DEFS.into_iter().map(|listener| listener.id).collect();
     for (price, stopped) in ids.into_iter().enumerate() {
         registry.stop(stopped).await.unwrap();
         template.convert_and_send_to("topic://prices", &price).await.unwrap();

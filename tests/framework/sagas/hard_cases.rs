@@ -79,7 +79,7 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
 
 pub(super) async fn early_messages_wait_for_the_start(url: &str) {
     let bystander = ListenerDef::new("bystander", async |_: i64| {}).topic("bonuses");
-    let app = start_with(url, Tally::DEFS.into_iter().chain([bystander.clone()])).await;
+    let app = start_with(url, [Tally::DEFS, bystander.clone()]).await;
     // The broker must not mistake the held copy for a duplicate, or let it expire.
     let early = app.template().to(ENTRIES).duplicate_id("first").time_to_live(secs(10));
     early.convert_and_send(&entry("a", 10)).await.unwrap();

@@ -128,7 +128,8 @@ fn main() {
     assert!(!renamed_result::DEF.blocking && !blocking_without_result::DEF.replies);
     assert_eq!(optional_payload::DEF.id, "b.prices");
     assert!(optional_reply::DEF.replies);
-    assert_eq!(twice::DEFS.map(|listener| listener.id), ["local", "export.orders"]);
+    let ids: Vec<_> = twice::DEFS.into_iter().map(|listener| listener.id).collect();
+    assert_eq!(ids, ["local", "export.orders"]);
     assert_eq!(twice::EXPORT_ORDERS.setting("queue"), Some("g.export"));
     assert_eq!(twice::LOCAL.setting("queue"), Some("g"));
     assert_eq!(corriere::listener::ListenerDef::all().len(), 13);

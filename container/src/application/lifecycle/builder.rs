@@ -213,7 +213,7 @@ impl ApplicationBuilder {
     /// Selects the listeners to start. By default, the application starts every listener linked into the
     /// program.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
-        self.listeners.get_or_insert_default().extend(listeners);
+        self.listeners.get_or_insert_default().extend(listeners.into_iter().flatten());
         self
     }
 
@@ -221,7 +221,7 @@ impl ApplicationBuilder {
     /// `#[jms_listener]` functions are still started. To replace them instead, use
     /// [`listeners`](Self::listeners).
     pub fn add_listener(mut self, listener: ListenerDef) -> Self {
-        self.added_listeners.push(listener);
+        self.added_listeners.extend(listener);
         self
     }
 

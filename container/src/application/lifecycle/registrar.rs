@@ -41,8 +41,16 @@ impl ListenerRegistrar {
     ///
     /// # Errors
     /// Fails without registering the listener if a setting is invalid, a bean is missing, the listener id is
-    /// in use, the embedded broker rejects the listener, or the application has stopped.
+    /// in use, the embedded broker rejects the listener, or the application has stopped. The earlier members of a group
+    /// remain registered.
     pub async fn register(&self, listener: ListenerDef) -> Result<(), Error> {
+        for member in listener {
+            self.register_one(member).await?;
+        }
+        Ok(())
+    }
+
+    async fn register_one(&self, listener: ListenerDef) -> Result<(), Error> {
         let launcher = self.launcher(listener.id)?;
         let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
         let container = launcher.start(&mut planned)?;

@@ -59,13 +59,12 @@ pub(super) fn saga(owner: &Type, options: &Options, methods: &[Method], sent: &[
             items.push(define(&format!("{constant}_HELD"), &handler, listener));
         }
     }
-    let count = constants.len();
     quote! {
         #(#items)*
 
         impl #owner {
             /// All of the saga's listener definitions, for manual registration and tests.
-            pub const DEFS: [#private::ListenerDef; #count] = [#(Self::#constants),*];
+            pub const DEFS: #private::ListenerDef = #private::ListenerDef::group(|| ::std::vec![#(Self::#constants),*]);
         }
     }
 }
