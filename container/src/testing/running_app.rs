@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
-use corriere_store::fs::SimFileSystem;
 use corriere_core::{Clock, ConnectionFactory, Destination, Message};
+use corriere_store::fs::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

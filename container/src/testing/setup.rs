@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
+use corriere_journal::JournalStore;
+use corriere_store::fs::SimFileSystem;
 use tempfile::TempDir;
-use corriere_journal::{JournalStore};
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
