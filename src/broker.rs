@@ -13,13 +13,13 @@
 //! # Ok(()) }
 //! ```
 
-pub use corriere_journal::OpenError;
-pub use corriere_store::{DiskUsage, LifetimeStats, StoreError, StoredId, SubscriptionName};
 pub use corriere_broker::{
     BranchState, BranchStatus, Broker, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStats,
     DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,
     QueueCursor, QueueError, QueueHandle, Resolution, StartError, WaitReason, all,
 };
 pub use corriere_core::provider::RemotePeer;
+pub use corriere_journal::OpenError;
 #[cfg(feature = "openwire")]
 pub use corriere_net::BindError;
+pub use corriere_store::{DiskUsage, LifetimeStats, StoreError, StoredId, SubscriptionName};

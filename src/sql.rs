@@ -1,7 +1,7 @@
 //! Send messages in a database transaction with the outbox ([`SendInTransaction`]), and process each message once
 //! with the [`Inbox`]. A [`saga`](macro@crate::saga) builds on both.
 
-pub use corriere_container::saga::{Saga, SagaState, SagaTimeout};
+pub use corriere_container::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
 #[cfg(feature = "embedded")]
 pub use corriere_sql::store::SqlStoreError;
 pub use corriere_sql::{

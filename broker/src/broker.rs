@@ -8,8 +8,8 @@ use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Xid};
-use tokio::runtime::Handle;
 use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
+use tokio::runtime::Handle;
 
 use crate::admin::stats::DestinationStats;
 use crate::admin::status::{

@@ -35,13 +35,14 @@ pub mod __private {
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
         IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody, NoContext,
-        Outcome, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking,
+        Outcome, PlainReturn, Probe, ReturnKind, Returns, SagaInput, SelectReturn, SelectVia, call_blocking,
         reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
     #[cfg(feature = "sql")]
     pub use crate::saga::{
-        SagaCall, SagaMethod, SagaRole, SagaState, SagaTimeout, StartOutput, current_state, upgrade_state,
+        SagaCall, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput, TimeoutArgument, current_state,
+        upgrade_state,
     };
     #[cfg(feature = "testing")]
     pub use crate::testing::run_test;

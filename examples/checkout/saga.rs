@@ -18,7 +18,7 @@ enum Checkout {
 
 #[corriere::saga(key = order_id)]
 impl Checkout {
-    #[start(queue = ORDERS)]
+    #[start(queue = ORDERS, ignore_late)]
     async fn placed(order: Order, saga: &mut Saga<Self>) -> Self {
         saga.send(RESERVATIONS, &order);
         Self::Reserving(order)
@@ -67,7 +67,7 @@ impl Checkout {
         self.cancel("the payment is overdue", saga);
     }
 
-    #[on(queue = CANCELLATIONS)]
+    #[on(queue = CANCELLATIONS, ignore_late)]
     async fn withdrawn(&mut self, _: Cancellation, saga: &mut Saga<Self>) {
         self.cancel("you asked us to", saga);
     }

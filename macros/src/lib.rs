@@ -99,22 +99,28 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// | Key | Description |
 /// | --- | --- |
-/// | `key` or `header` | The field of each payload, such as `order_id` or `order.id`, or the name of the header that identifies the instance. |
+/// | `queue`, and the other keys of a [listener](macro@jms_listener) | The listener of the methods that have no `queue` or `topic` of their own. |
+/// | `key` or `header` | What identifies the instance: a field or a method of each payload, such as `order.id` or `id()`, or `self` for the payload itself, or the name of a header. |
+/// | `key_type` | The type of the key, which implements `Display` and `FromStr`. Default: any key, as a `String`. |
 /// | `name` | The name under which instances are stored, and the prefix of the listener ids. Default: the type's name in snake case. |
 /// | `data_source` | The `[data_sources.NAME]` table, if there are several. Without any, the saga uses a SQLite file. |
 /// | `upgrades_from` | The former types of the state, oldest first, such as `[CheckoutV1]`. Each must implement `Into<Self>`. |
 ///
 /// | Method | Description |
 /// | --- | --- |
-/// | `#[start(queue = …)]` | Creates an instance. It has no `self`, and returns `Self` or `Result<Self, E>`. |
-/// | `#[on(queue = …)]` | Processes a message of a running instance. With `after_completion`, also of a completed one. |
+/// | `#[start]` | Creates an instance, and returns `Self` or `(Self, REPLY)`. With `&mut self`, it begins from `Self::default()` instead, and also processes the messages of a running instance. With `restart_completed`, it replaces a completed one. |
+/// | `#[on]` | Processes a message of a running instance. With `after_completion`, also of a completed one. |
+/// | `#[missing]` | Processes a message whose instance has not started or has ended. It has no `self`. |
 /// | `#[timeout]` | Runs when the timeout that has the method's name in upper case is due. |
 ///
-/// Each method is an async [listener](macro@jms_listener), and its attribute accepts the same keys. It can also have
-/// its own `key` or `header`. With `key`, the payload must be the first argument after `self`. An argument of type
-/// `&mut Saga<Self>` sends messages, sets timeouts and completes the instance.
+/// If the payload is an enum, each method names its variant, as in `#[on(Event::Paid)]`, and receives the variant's
+/// value. A method can also have its own `key` or `header`, or its own `queue` or `topic` with the other keys of a
+/// listener. A message that comes too late for its method is dead-lettered, unless the method has `ignore_late`.
 ///
-/// The constant `DEFS` lists the saga's listeners.
+/// Each method is async, and can return a `Result`. The payload must be the first argument after `self`. An argument of
+/// type `&mut Saga<Self>` sends messages, sets timeouts and completes the instance.
+///
+/// The constant `DEFS` is the group of the saga's listeners.
 #[proc_macro_attribute]
 pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::saga::expand(arguments.into(), &item.into(), cfg!(feature = "sql")).into()

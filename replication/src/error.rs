@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use corriere_journal::OpenError;
+use corriere_store::StoreError;
 use tokio::sync::watch;
-use corriere_journal::{OpenError};
-use corriere_store::{StoreError};
 
 /// The reason why a node cannot run, or why a request to the cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,15 +1,19 @@
 //! The message store of one broker, which runs for as long as this node leads.
 
+use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::{fmt, slice};
-use std::collections::{HashMap, VecDeque};
 
 use corriere_journal::replica::encode_operations;
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::{
+    Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore,
+    Recovered, ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction,
+    StoreWatcher, StoredId, WriteBatch,
+};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
-use corriere_store::{Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch};
-use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::error::{Error, Failure};
 use crate::storage::{in_flight, registers};

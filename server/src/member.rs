@@ -12,12 +12,12 @@ use async_trait::async_trait;
 use corriere::Application;
 use corriere::config::Document;
 use corriere_admin::model::MemberInfo;
-use corriere_store::fs::Disk;
 use corriere_container::application::Cluster;
 use corriere_container::config::ReplicationConfig;
+use corriere_journal::JournalOptions;
 use corriere_replication::{Error, Node, Options, ReplicatedStore, Tls};
-use corriere_journal::{JournalOptions};
-use corriere_store::{MessageStore};
+use corriere_store::MessageStore;
+use corriere_store::fs::Disk;
 
 use crate::signals::stop_signal;
 

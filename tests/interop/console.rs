@@ -8,15 +8,15 @@ use std::time::Duration;
 use anyhow::ensure;
 use corriere::prelude::*;
 use corriere_admin::model::MemberInfo;
-use corriere_store::fs::Disk;
 use corriere_container::application::Cluster;
 use corriere_container::config::ReplicationConfig;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
+use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::MessageStore;
+use corriere_store::fs::Disk;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{queue, send_text};
 use serde_json::Value;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{MessageStore};
 
 const CONFIG: &str = "
 listen = ['tcp://127.0.0.1:0']

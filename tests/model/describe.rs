@@ -2,8 +2,8 @@
 
 use corriere_broker::machine::{AdminRequest, Batch, Effects, Input};
 use corriere_core::provider::Command;
+use corriere_store::StoreOperation;
 use corriere_tests::model::id_of;
-use corriere_store::{StoreOperation};
 
 /// Appends a description of each effect to `log`. Success responses to client requests are omitted.
 pub(crate) fn effects(effects: &Effects, log: &mut Vec<String>) {

@@ -5,10 +5,10 @@ mod admin;
 mod commands;
 mod store;
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate};
 use corriere_broker::{BrokerConfig, DestinationStats};
@@ -20,8 +20,8 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
     SessionId, SubscriptionId, Timestamp, TransactionId, Xid,
 };
-use corriere_tests::model::{CheckResult, Model, Violation};
 use corriere_store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
+use corriere_tests::model::{CheckResult, Model, Violation};
 
 use crate::describe;
 use crate::oracle::Oracle;

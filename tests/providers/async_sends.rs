@@ -10,11 +10,11 @@ use corriere_core::{
     Clock, ConnectionFactory, DeliveryMode, Destination, Error, Message, SendOptions, Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, queue, run_other_tasks};
 use tokio::sync::mpsc::unbounded_channel;
-use corriere_store::{MemoryStore};
 
 use crate::peer::{Peer, first_deliveries, or_timeout};
 

@@ -11,9 +11,9 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Error, Message, SendOptions, Session};
+use corriere_store::MemoryStore;
 use corriere_tests::fault_proxy::FaultProxy;
 use futures_util::FutureExt;
-use corriere_store::{MemoryStore};
 
 use crate::peer::*;
 

@@ -11,10 +11,10 @@ use corriere_core::{
     Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::MemoryStore;
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::java::ActiveMq;
 use corriere_tests::rabbitmq::RabbitMq;
-use corriere_store::{MemoryStore};
 
 pub(crate) use corriere_tests::client_helpers::*;
 

@@ -8,16 +8,16 @@ use std::time::Duration;
 use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere::prelude::*;
 use corriere::templates::JsonConverter;
-use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, RedeliveryPolicy};
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::fs::SimFileSystem;
 use corriere_templates::JmsTemplate;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 use tracing::Level;
-use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::peer::{eventually, or_timeout, queue};
 

@@ -7,6 +7,7 @@ use crate::peer::{Peer, or_timeout};
 
 over_each_peer! {
     saga_receives_an_early_message_and_a_timeout as "Framework: sagas",
+    saga_shares_its_subscription_or_names_virtual_topics,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -56,4 +57,31 @@ async fn saga_receives_an_early_message_and_a_timeout(peer: &Peer) {
     let items = or_timeout(template.receive_and_convert_from::<Vec<String>>(&receipts)).await.unwrap();
     assert_eq!(items.unwrap(), ["tea"]);
     or_timeout(app.stop()).await;
+}
+
+#[derive(Serialize, Deserialize)]
+struct Rumour {}
+
+#[::corriere::saga(topic = "rumours", key = self)]
+impl Rumour {
+    #[start]
+    async fn heard(_text: String) -> Self {
+        Self {}
+    }
+}
+
+async fn saga_shares_its_subscription_or_names_virtual_topics(peer: &Peer) {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = Application::builder()
+        .listeners([Rumour::DEF.topic(peer.topic("rumours").name())])
+        .connection_factory("broker", peer.factory(""))
+        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
+    let started = or_timeout(builder.start()).await;
+    if peer.is_corriere() || peer.is_rabbitmq() {
+        let app = started.unwrap();
+        or_timeout(app.container("rumour").unwrap().ready()).await;
+        or_timeout(app.stop()).await;
+    } else {
+        assert!(started.unwrap_err().to_string().contains("use a virtual topic"));
+    }
 }

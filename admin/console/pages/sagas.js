@@ -70,7 +70,7 @@ function instancePage(saga, key) {
     const actions = [
       it.status === "failing" && action("Retry", "retry", "The instance receives its failed messages again."),
       !["completed", "aborted"].includes(it.status) &&
-        action("Abort", "abort", "The instance ends without compensation and ignores its later messages.", "destructive"),
+        action("Abort", "abort", "The instance ends without compensation. By default, its later messages are dead-lettered.", "destructive"),
     ];
     const timeouts = Object.entries(it.timeouts).map(([method, due]) => [`Timeout ${method}`, dateTime(due)]);
     const summary = facts([["Status", tag(it.status)], ["State", it.state || null], ...timeouts, ["Trace", code(it.traceparent?.split("-")[1])]]);

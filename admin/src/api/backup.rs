@@ -11,10 +11,10 @@ use axum::BoxError;
 use axum::body::{Body, Bytes};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use corriere_store::BackupError;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use corriere_store::{BackupError};
 
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};

@@ -7,7 +7,7 @@ use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
 use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{DestinationKind, Timestamp};
 use corriere_net::security::{Permission, scoped_name};
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use crate::body::JsonBody;
 use crate::context::{Caller, Context, missing};

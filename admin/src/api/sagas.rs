@@ -95,7 +95,8 @@ pub(super) async fn retry_saga_instance(
     Err(ApiError::new(StatusCode::CONFLICT, format!("saga `{name}` has no failing instance `{key}`")))
 }
 
-/// Ends an instance without compensation. Its timeouts are cancelled, and its later messages are ignored.
+/// Ends an instance without compensation. Its timeouts are cancelled, and its later messages are dead-lettered
+/// unless the saga ignores them.
 #[utoipa::path(
     post, path = "/sagas/{name}/abort", tag = "sagas",
     request_body = InstanceKey,

@@ -71,10 +71,10 @@ pub struct SagaEvent {
     pub at: u64,
     /// The saga's method, or an empty string for an operator's action.
     pub method: String,
-    /// `started`, `handled`, `completed`, `early`, `ignored`, `failed`, `retried` or `aborted`.
+    /// `started`, `handled`, `completed`, `early`, `queued`, `ignored`, `rejected`, `failed`, `retried` or `aborted`.
     pub outcome: String,
     /// The name of the state after the event.
     pub state: String,
-    /// The error, or the reason why the message was ignored.
+    /// The error, or the reason why the message was ignored or rejected.
     pub detail: String,
 }

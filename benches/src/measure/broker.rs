@@ -7,8 +7,8 @@ use anyhow::Result;
 use corriere::broker::Broker;
 use corriere::core::{Clock, Connection, ConnectionFactory, Destination};
 use corriere_broker::BrokerConfig;
-use corriere_store::fs::Disk;
 use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::fs::Disk;
 
 pub(super) const NAME: &str = "bench";
 

@@ -6,11 +6,11 @@
 //! hold a [`DispatchMark`]. Empty, torn and corrupt slots are ignored. See `docs/journal-format.md` for the
 //! layout of a slot.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_store::fs::{DataFile, FileSystem, OpenMode, is_full};
 use corriere_store::{Attempt, AttemptSlot, DispatchMark, StoredId};

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use corriere_store::fs::{DataFile, Lock};
+use parking_lot::Mutex;
 
 use super::directory::Directory;
 

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use thiserror::Error;
 use corriere_store::fs::is_out_of_handles;
+use thiserror::Error;
 
 use super::format::CHECKPOINT_VERSION;
 

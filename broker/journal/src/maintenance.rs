@@ -5,12 +5,12 @@
 //! written. A compacted segment is not reclaimed until the next checkpoint is durable. Because the original
 //! records remain on disk until then, a crash or a rejected write cannot lose messages.
 
+use std::collections::BTreeMap;
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
-use std::collections::{BTreeMap};
 
-use parking_lot::Mutex;
 use corriere_store::{Completion, StoreError};
+use parking_lot::Mutex;
 
 use super::format::lsn::Lsn;
 use super::format::page::{MAX_ROW_BYTES, MAX_SPAN};

@@ -1,12 +1,12 @@
 //! Tracks the store's status (healthy, full or failed) and notifies watchers when the status changes.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::collections::{VecDeque};
 
-use parking_lot::Mutex;
 use corriere_store::{StoreError, StoreEvent, StoreWatcher};
+use parking_lot::Mutex;
 
 /// The store's status. A full store can recover, but a failure is permanent. Status changes are queued as
 /// events and delivered by [`Status::notify_watchers`].

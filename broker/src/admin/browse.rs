@@ -1,12 +1,12 @@
 //! Browsing the pending messages of a queue.
 
-use std::sync::Arc;
 use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::sync::Arc;
 
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
-use tokio::sync::oneshot;
 use corriere_store::{Recipient, StoreError, StoredId};
+use tokio::sync::oneshot;
 
 use crate::admin::status::MessageState;
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};

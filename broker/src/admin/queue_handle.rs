@@ -1,8 +1,8 @@
 //! Admin operations on a queue of the embedded broker.
 
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeSet, HashSet};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
-use corriere_store::{DiskUsage};
+use corriere_store::DiskUsage;
 
 use crate::admin::stats::DestinationStats;
 

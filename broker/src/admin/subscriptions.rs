@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, Selector};
-use corriere_store::{LifetimeStats};
+use corriere_store::LifetimeStats;
 
 use crate::admin::stats::DestinationStats;
 

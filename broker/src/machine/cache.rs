@@ -4,15 +4,15 @@
 //! once towards the limit of each destination that holds it. Each further recipient adds [`ENTRY_BYTES`] to both.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, hash_map};
 use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, Weak};
-use std::collections::{BTreeMap, HashMap, hash_map};
 
 use corriere_core::message::{self, Headers, Priority};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
-use hashlink::{DefaultHashBuilder};
 use corriere_store::{RecoveredMessage, StoredId, readdress};
+use hashlink::DefaultHashBuilder;
 
 use super::allowances::Allowances;
 use super::errors::Expected;

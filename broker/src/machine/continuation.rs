@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message};
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;

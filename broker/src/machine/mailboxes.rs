@@ -5,15 +5,15 @@
 //! The topic's name is a wildcard, so the broker treats it like the topic of any wildcard subscription: messages keep
 //! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in `records`.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter};
 use corriere_core::quota::Charge;
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
-use hashlink::{DefaultHashBuilder};
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
+use hashlink::DefaultHashBuilder;
 
 use super::cache::RoutedMessage;
 use super::destinations::Replay;

@@ -1,9 +1,9 @@
 //! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in progress.
 
-use std::ops::Range;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
 
 use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
 use super::queue::MAX_PAGE_SPAN;

@@ -4,9 +4,9 @@
 //! empty record, because a removal alone is not fsynced. Once a record is stored, the record that it replaces is
 //! removed. A rejected write therefore changes nothing, and recovery takes the last record of each key.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::{Body, DeliveryMode, Destination, Message, MessageId, Value};
 use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoredId};

@@ -8,13 +8,13 @@
 //! committed messages together, and their queues must number them alike. The store's later results therefore wait
 //! behind a commit with stored sends, in the settlement of [`STORE`].
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::vec::IntoIter;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::provider::{AccessCheck, Ack, Cause, ProviderError, RemotePeer};
 use corriere_core::{ConnectionId, Destination, SessionId, Xid};
-use corriere_store::{StoreOperation};
+use corriere_store::StoreOperation;
 
 use super::admission::DuplicateKey;
 use super::clients::Progress;

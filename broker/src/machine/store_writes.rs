@@ -5,11 +5,11 @@
 //! - The broker responds to a command once the command's own changes are stored. A command may also unblock
 //!   other work, such as another connection's commit, but the response does not wait for that work.
 
+use std::collections::BTreeMap;
 use std::mem::take;
-use std::collections::{BTreeMap};
 
 use corriere_core::provider::ProviderError;
-use corriere_store::{StoreOperation};
+use corriere_store::StoreOperation;
 
 use super::errors::Expected;
 use super::ids::{BatchId, RequestId};

@@ -4,8 +4,8 @@
 //! ended their work. An unprepared branch is rolled back when all of its connections have closed. A prepared
 //! branch survives restarts.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;

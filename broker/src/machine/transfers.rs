@@ -4,9 +4,9 @@
 //! batch is in flight, the message is in neither queue. If the store rejects the batch, the original is
 //! restored to its previous position.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::Cause;

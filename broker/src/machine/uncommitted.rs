@@ -8,12 +8,12 @@
 //! current subscribers, each of which gets a copy. Messages are bound oldest first, so a later subscriber misses
 //! only the start of a transaction.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId};
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
 
 use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
 use super::destinations::{Destinations, RetainedMessages};

@@ -5,8 +5,8 @@
 use std::sync::{Arc, Weak};
 
 use corriere_core::Timestamp;
+use corriere_store::StoredId;
 use tokio::sync::oneshot;
-use corriere_store::{StoredId};
 
 use super::BrokerRuntime;
 use crate::machine::AgeProbe;

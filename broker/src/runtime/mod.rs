@@ -21,25 +21,28 @@ mod state;
 mod timer;
 mod work;
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
-use std::collections::{VecDeque};
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
 use corriere_core::{Clock, Destination, Timestamp};
+use corriere_store::{
+    Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
+    ScanRange, StoreError, StoreEvent, StoredId,
+};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tracing::span::EnteredSpan;
-use corriere_store::{Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent, StoredId};
 
+use self::spill::SpillStore;
 use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
-use self::spill::SpillStore;
 use state::{State, StoreState};
 use work::Work;
 

@@ -5,13 +5,13 @@
 //! consumer's newest group, and is released to the effect queue when that group has been written. The effects of one
 //! consumer therefore keep their order, and deliveries still precede the receipt that promises them.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
-use std::collections::{BTreeSet, VecDeque};
 
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{AcceptorCommand, Command, DeliverySink, Dispatch, Event};
-use corriere_store::{DispatchMark};
+use corriere_store::DispatchMark;
 
 use super::work::Work;
 use crate::machine::{ConnectionKey, ConsumerKey, SlotUpdate};

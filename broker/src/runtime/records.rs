@@ -2,12 +2,12 @@
 //!
 //! The state machine holds back the inputs that depend on such a queue until all of its records are loaded.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::collections::{BTreeMap};
 
 use corriere_core::Message;
-use tokio::sync::oneshot;
 use corriere_store::{MessageStore, RecoveredQueue, ScanRange, StoreError, StoredId};
+use tokio::sync::oneshot;
 
 use super::BrokerRuntime;
 use crate::internal::RECORD_QUEUE;

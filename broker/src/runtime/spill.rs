@@ -4,17 +4,17 @@
 //! never fsynced, and its contents do not survive a restart. Freed space is reused, and free space at the end
 //! of the file is truncated.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::{io, thread};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use corriere_core::{Destination, Message};
-use parking_lot::Mutex;
-use corriere_store::fs::{DataFile, Disk, FileSystem, OpenMode};
 use corriere_store::codec::message::{decode_message, encode_message};
+use corriere_store::fs::{DataFile, Disk, FileSystem, OpenMode};
 use corriere_store::{DiskUsage, LoadCallback, MessageStore, StoreError, StoredId};
+use parking_lot::Mutex;
 
 use crate::machine::SpillRequest;
 
@@ -331,7 +331,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let shared = Arc::new(Message::bytes(vec![7; 20_000]));
-        let copy = |id| corriere_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
+        let copy =
+            |id| corriere_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
         for id in 0..3 {
             let (sender, result) = mpsc::channel();
             let request = SpillRequest { id: StoredId(id), message: copy(id), shared: Arc::clone(&shared) };

@@ -1,13 +1,13 @@
 //! The state behind the broker lock: the machine, queued effects and waiting callers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
 use corriere_core::Timestamp;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
-use hashlink::{LinkedHashMap};
 use corriere_store::{StoreError, WriteBatch};
+use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};

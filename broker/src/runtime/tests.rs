@@ -11,7 +11,7 @@ use corriere_core::provider::{
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
-use corriere_store::{MemoryStore};
+use corriere_store::MemoryStore;
 
 use super::*;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, Confirmer, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{Destination, Message};
-use tokio::sync::oneshot;
 use corriere_store::{ScanRange, StoreError, StoredId, WriteBatch};
+use tokio::sync::oneshot;
 
 use crate::admin::operation_counts::OperationCounts;
 use crate::machine::{

@@ -35,4 +35,3 @@ pub fn key_of(message: &Message) -> Option<u32> {
     }
     id(message).map(|id| key(&id))
 }
-

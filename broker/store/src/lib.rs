@@ -29,11 +29,11 @@ use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
 pub use codec::message::{decode_message, encode_message};
-pub use producers::{RecentProducers, Sequences, send_id};
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use fake::FakeStore;
 pub use memory::MemoryStore;
+pub use producers::{RecentProducers, Sequences, send_id};
 pub use recovered::{
     LifetimeStats, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription,
@@ -253,9 +253,7 @@ impl Completion {
     }
 
     /// Creates a completion whose `callback` also learns whether more results follow at once.
-    pub fn with_hint(
-        callback: impl FnOnce(Result<(), StoreError>, CompletionHint) + Send + 'static,
-    ) -> Self {
+    pub fn with_hint(callback: impl FnOnce(Result<(), StoreError>, CompletionHint) + Send + 'static) -> Self {
         Self { callback: Box::new(callback), uses_hint: true }
     }
 

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
-use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
 use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
 use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::fs::SimFileSystem;
 use corriere_store::{FakeStore, MessageStore, StoreError, StoreEvent};
 
 use crate::support::*;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig, all};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
@@ -12,7 +11,8 @@ use corriere_core::{
     SendOptions, Session,
 };
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{FakeStore};
+use corriere_store::FakeStore;
+use corriere_store::fs::SimFileSystem;
 
 use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 

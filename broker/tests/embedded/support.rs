@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use corriere_store::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
@@ -15,9 +14,10 @@ use corriere_core::provider::{
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
-use tokio::sync::Notify;
 use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::fs::SimFileSystem;
 use corriere_store::{FakeStore, MemoryStore};
+use tokio::sync::Notify;
 
 pub(crate) const DONE: Result<Confirmation, ProviderError> = Ok(Confirmation::Done);
 

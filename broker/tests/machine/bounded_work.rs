@@ -9,7 +9,10 @@ use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderEr
 use corriere_core::{
     Destination, Message, MessageError, Priority, Schedule, Selector, SessionId, SubscriptionId,
 };
-use corriere_store::{DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, StoreError, StoredId, SubscriptionName};
+use corriere_store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
+    StoreError, StoredId, SubscriptionName,
+};
 
 use super::durable::prices;
 use super::harness::*;

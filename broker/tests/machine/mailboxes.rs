@@ -1,8 +1,8 @@
 //! Mailboxes, wills, and the records that persist them and retained messages.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use corriere_broker::BrokerConfig;
@@ -13,7 +13,10 @@ use corriere_core::provider::{
     MailboxFilter, OpenMailbox, ProviderError,
 };
 use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
-use corriere_store::{EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError, StoreOperation, StoredId};
+use corriere_store::{
+    EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    StoreOperation, StoredId,
+};
 
 use crate::harness::{Consumer, Harness, message, non_persistent, sequences, window};
 

@@ -6,7 +6,9 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId};
 use corriere_core::provider::{AcknowledgeMode, Command, Credit, Subscribe, SubscriptionKind};
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
-use corriere_store::{DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId};
+use corriere_store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
+};
 
 use crate::harness::{NOW, message, queue, sequences, window};
 

@@ -14,7 +14,10 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, Schedule, Selector,
     SessionId, SubscriptionId, TransactionId, Xid,
 };
-use corriere_store::{DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId, SubscriptionName};
+use corriere_store::{
+    DeliveryState, PreparedTransaction, Recovered, RecoveredMessage, StoreOperation, StoredId,
+    SubscriptionName,
+};
 
 use crate::harness::*;
 

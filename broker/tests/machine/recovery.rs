@@ -1,14 +1,17 @@
 //! Tests how the broker recovers its state from the store, records delivery attempts and detects duplicate
 //! sends.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation, Credit};
 use corriere_core::{MessageId, Timestamp};
-use corriere_store::{Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreOperation, StoredId};
+use corriere_store::{
+    Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage,
+    RecoveredQueue, StoreOperation, StoredId,
+};
 
 use super::harness::*;
 

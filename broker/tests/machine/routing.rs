@@ -6,7 +6,7 @@ use corriere_broker::machine::{AdminAction, AdminRequest, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
 use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, TransactionId};
-use corriere_store::{StoreError};
+use corriere_store::StoreError;
 
 use super::harness::*;
 

@@ -11,7 +11,7 @@ use corriere_core::provider::{
     ProviderError, SendMessage,
 };
 use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
-use corriere_store::{StoreOperation};
+use corriere_store::StoreOperation;
 
 use super::harness::*;
 

@@ -8,8 +8,8 @@ use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits};
 use corriere_core::Destination;
 use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
+use corriere_store::StoreError;
 use proptest::prelude::*;
-use corriere_store::{StoreError};
 
 use super::harness::*;
 use super::limits::{limited, with_size};

@@ -1,6 +1,6 @@
 //! Tests of what the broker writes to the store, and of which client responses wait for those writes.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
 use corriere_core::Timestamp;
 use corriere_core::provider::{AckKind, Confirmation, ProviderError};

@@ -11,7 +11,7 @@ use corriere_core::{
     ConnectionId, Destination, DestinationKind, ProducerId, SessionId, SubscriptionId, Timestamp,
     TransactionId, Xid,
 };
-use corriere_store::{StoreError};
+use corriere_store::StoreError;
 
 use super::harness::*;
 

@@ -6,7 +6,10 @@ use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
 use corriere_core::xa::XaCode;
 use corriere_core::{DestinationPattern, RedeliveryOverrides, TransactionId, Xid};
-use corriere_store::{Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoreOperation, StoredId};
+use corriere_store::{
+    Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered,
+    RecoveredMessage, RecoveredQueue, StoreError, StoreOperation, StoredId,
+};
 
 use super::harness::*;
 

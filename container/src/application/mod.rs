@@ -19,6 +19,8 @@ pub use embedded::Cluster;
 #[cfg(feature = "testing")]
 pub(crate) use embedded::{journal_options, settings as broker_settings};
 pub use error::Error;
+#[cfg(all(feature = "sql", feature = "testing"))]
+pub(crate) use lifecycle::publishers::update_ready_sagas;
 pub(crate) use lifecycle::runtime;
 pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal};
 pub use plan::check::{PlannedBean, PlannedFactory, ValidationReport};

@@ -254,3 +254,19 @@ impl<'de> MapAccess<'de> for TableReader {
         seed.deserialize(SettingsReader(value)).map_err(|error| error.at(key))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[test]
+    fn duration_is_read_from_text() {
+        let read = |text: &str| Duration::deserialize(SettingsReader::new(Value::new(None, text))).ok();
+        assert_eq!(read("1500ms"), Some(Duration::from_millis(1_500)));
+        assert_eq!(read("soon"), None);
+    }
+}

@@ -42,6 +42,9 @@ pub struct ListenerDef {
     pub batch: bool,
     /// The name of the saga that the handler is a method of.
     pub saga: Option<&'static str>,
+    /// What the listener's destination is to its saga.
+    #[doc(hidden)]
+    pub saga_input: Option<SagaInput>,
     /// A function that returns the listener's payload and reply types. It returns no types if the handler is
     /// a closure.
     #[doc(hidden)]
@@ -52,6 +55,25 @@ pub struct ListenerDef {
     /// A function that returns the members, if this is a group.
     #[doc(hidden)]
     pub members: Option<fn() -> Vec<Self>>,
+}
+
+/// What the destination of a listener is to its saga.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SagaInput {
+    /// The saga's only queue, which also carries its timeouts.
+    Only,
+    /// A queue of a saga whose timeouts have their own queues.
+    Queue,
+    /// A topic.
+    Topic {
+        /// The queue through which stored messages return, because the topic has other subscribers.
+        return_queue: &'static str,
+    },
+    /// The queue of a timeout, or the return queue of a topic.
+    Internal {
+        /// The name that the saga sends to.
+        queue: &'static str,
+    },
 }
 
 impl ListenerDef {
@@ -84,6 +106,7 @@ impl ListenerDef {
             blocking: false,
             batch: H::IS_BATCH,
             saga: None,
+            saga_input: None,
             payload_types: PayloadTypes::default,
             handler: handler.into_handler(),
             members: None,
@@ -104,6 +127,7 @@ impl ListenerDef {
             blocking: false,
             batch: false,
             saga: None,
+            saga_input: None,
             payload_types: PayloadTypes::default,
             handler: Handler::Function(|_| {
                 Box::pin(async {

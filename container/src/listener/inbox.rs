@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use corriere_core::client::SendCapture;
 use corriere_core::{Delivery, DiscardReason, Message, Session};
+use corriere_sql::saga::SagaStore;
 use corriere_sql::sqlx::Pool;
 use corriere_sql::{Dialect, Driver, Inbox, InboxError, InboxTransaction, Outbox};
 use corriere_templates::requests;
 use parking_lot::Mutex;
 
 use super::{Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, Outcome};
-use crate::beans::{Bean, BeanArgument, BeanRequest};
+use crate::beans::{Bean, BeanArgument, BeanRequest, Beans};
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
 /// not count towards the redelivery limit, so an outage cannot dead-letter messages.
@@ -131,6 +132,15 @@ pub(crate) fn begin_error(error: InboxError) -> ListenerError {
 }
 
 impl ListenerDef {
+    /// Returns the store of the listener's saga, which its first argument selects.
+    pub(crate) fn saga_store(&self, beans: &Beans) -> Option<Bean<SagaStore>> {
+        let step = self.beans.first()?;
+        match step.bean {
+            Some(name) => beans.named(name).ok(),
+            None => beans.for_argument(step.name).ok(),
+        }
+    }
+
     /// Returns the arguments that each need a database transaction, which are identified by their dependency on an
     /// `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares its transaction.
     pub(crate) fn inbox_arguments(&self) -> impl Iterator<Item = &'static BeanArgument> {
@@ -179,6 +189,10 @@ impl Invocation {
         if let Some(work) = &mut self.unit_of_work {
             work.transaction = Some(transaction);
         }
+    }
+
+    pub(crate) fn has_transaction(&self) -> bool {
+        self.unit_of_work.as_ref().is_some_and(|work| work.transaction.is_some())
     }
 
     pub(crate) fn roll_back_inbox(&mut self) {

@@ -25,8 +25,8 @@ pub struct Invocation {
     pub(super) unit_of_work: Option<super::inbox::UnitOfWork>,
     /// Set if the handler is a method of a saga.
     #[cfg(feature = "sql")]
-    pub(crate) saga: Option<Box<crate::saga::SagaContext>>,
-    converter: Arc<dyn MessageConverter>,
+    pub(crate) saga: Option<Box<super::saga_context::SagaContext>>,
+    pub(crate) converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
     /// The metadata of the handler argument that is currently being extracted.

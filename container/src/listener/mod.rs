@@ -20,13 +20,15 @@ mod outcome;
 pub(crate) mod payload_types;
 mod probe;
 mod reply;
+#[cfg(feature = "sql")]
+pub(crate) mod saga_context;
 #[cfg(feature = "validation")]
 mod valid;
 
 pub use batch::Batch;
 pub(crate) use blocking::ListenerThread;
 pub use blocking::call_blocking;
-pub use definition::{ListenerDef, ListenerRegistration};
+pub use definition::{ListenerDef, ListenerRegistration, SagaInput};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
 pub use error::{Disposition, IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};

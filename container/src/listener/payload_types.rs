@@ -26,7 +26,14 @@ impl PayloadTypes {
     #[must_use]
     pub fn select(arguments: &[(bool, PayloadType)], returned: &[(bool, PayloadType)]) -> Self {
         let select = |types: &[(bool, PayloadType)]| {
-            types.iter().filter_map(|&(applies, found)| applies.then_some(found)).collect()
+            let mut selected = Vec::<PayloadType>::new();
+            for &(applies, found) in types {
+                // The methods of a saga can all take variants of one enum.
+                if applies && !selected.iter().any(|known| known.name == found.name) {
+                    selected.push(found);
+                }
+            }
+            selected
         };
         Self { received: select(arguments), replies: select(returned), sent: Vec::new() }
     }

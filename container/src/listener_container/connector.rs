@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use corriere_core::provider::Capabilities;
 use corriere_core::{Connection, Error};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
@@ -105,6 +106,11 @@ impl Connector {
             return Some("the connection to the broker was interrupted; reconnecting".to_owned());
         }
         self.failure.borrow().clone()
+    }
+
+    /// Returns the capabilities of the current connection, if there is one.
+    pub(super) fn capabilities(&self) -> Option<Capabilities> {
+        self.observed.lock().upgrade().map(|connection| connection.capabilities())
     }
 
     /// Waits until the container fails to connect or receive, and returns the error text.

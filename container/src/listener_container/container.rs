@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use corriere_core::provider::Capability;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -126,12 +127,22 @@ impl ListenerContainer {
         &self.shared().settings
     }
 
+    #[cfg(feature = "sql")]
+    pub(crate) fn catch_up(&self) -> &super::catch_up::CatchUp {
+        &self.shared().catch_up
+    }
+
+    /// Returns whether the container is connected to a broker that does not have `capability`.
+    pub(crate) fn broker_lacks(&self, capability: Capability) -> bool {
+        self.shared().connector.capabilities().is_some_and(|capabilities| !capabilities.has(capability))
+    }
+
     pub(crate) fn phase(&self) -> i32 {
         self.settings().options.phase
     }
 
     /// Returns whether the container is running and no middleware has paused it.
-    #[cfg(feature = "testing")]
+    #[cfg(any(feature = "testing", feature = "sql"))]
     pub(crate) fn is_receiving(&self) -> bool {
         let shared = self.shared();
         shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()

@@ -98,7 +98,7 @@ pub(super) async fn handle(
             .on_thread(busy.thread.clone());
     #[cfg(feature = "sql")]
     if shared.listener.saga.is_some() {
-        invocation.saga = Some(Box::new(crate::saga::SagaContext::new(&shared.settings)));
+        invocation.saga = Some(super::saga_step::context(shared));
     }
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);
@@ -200,13 +200,17 @@ async fn call_and_settle(
         Err(error) => Err(error),
     };
     #[cfg(feature = "sql")]
+    if invocation.saga.is_some() && result.is_ok() {
+        Box::pin(super::saga_step::on_success(shared, invocation)).await;
+    }
+    #[cfg(feature = "sql")]
     let result = invocation.complete_inbox(result).await;
     Progress::Done(match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
             #[cfg(feature = "sql")]
-            Box::pin(invocation.record_saga_failure(failure.disposition, &failure.text)).await;
+            let failure = Box::pin(super::saga_step::on_failure(shared, invocation, failure)).await;
             Box::pin(fail(shared, session, delivery, failure)).await
         }
         (Err(error), _) => {

@@ -93,6 +93,18 @@ pub enum ContainerError {
         /// The broker's error message.
         reason: String,
     },
+    /// A saga listens to a topic on a broker without shared subscriptions, such as ActiveMQ Classic.
+    #[error(
+        "listener `{listener}` of a saga needs a shared subscription to {destination}, which this broker does not \
+         support; use a virtual topic: publish to `VirtualTopic.NAME`, and listen to the queue \
+         `Consumer.SAGA.VirtualTopic.NAME`"
+    )]
+    SagaNeedsVirtualTopic {
+        /// The listener's id.
+        listener: String,
+        /// The topic that the listener consumes from.
+        destination: Destination,
+    },
     /// The container was started outside a tokio runtime.
     #[error("listener `{listener}` cannot start outside a tokio runtime")]
     NoRuntime {

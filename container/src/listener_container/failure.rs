@@ -29,6 +29,8 @@ pub(super) struct Failure {
     is_unreadable: bool,
     pub(super) disposition: Disposition,
     pub(super) panicked: bool,
+    /// Whether a saga has stored the message for another attempt, which replaces the disposition.
+    pub(super) is_stored: bool,
 }
 
 impl Failure {
@@ -55,6 +57,7 @@ impl Failure {
             is_unreadable,
             disposition,
             panicked,
+            is_stored: false,
         }
     }
 
@@ -90,7 +93,7 @@ impl Failure {
             Disposition::Postpone { .. } => false,
             Disposition::Redeliver { .. } => was_last_attempt && self.kind == CauseKind::Failure,
         };
-        if !is_final {
+        if !is_final || self.is_stored {
             return;
         }
         let reason = self
@@ -148,6 +151,7 @@ pub(super) fn log(report: &DeliveryReport) {
     let outcome = match report.outcome {
         // After the last attempt, the provider logs the move to the dead-letter queue.
         DeliveryOutcome::Redelivered => "returned to the broker",
+        DeliveryOutcome::Stored => "stored for another attempt",
         DeliveryOutcome::DeadLettered => "dead-lettered",
         DeliveryOutcome::Discarded => "discarded",
         DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",

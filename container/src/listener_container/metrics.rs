@@ -45,7 +45,7 @@ impl ListenerMetrics {
     pub(super) fn record(&self, report: &DeliveryReport) {
         let counter = match report.outcome {
             DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener => &self.success,
-            DeliveryOutcome::Redelivered => &self.redelivered,
+            DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => &self.redelivered,
             DeliveryOutcome::DeadLettered => &self.dead_lettered,
             DeliveryOutcome::Discarded => &self.discarded,
             DeliveryOutcome::FailedAfterSettling => &self.failed_after_settling,

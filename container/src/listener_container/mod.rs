@@ -8,6 +8,8 @@
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 
 mod batcher;
+#[cfg(feature = "sql")]
+mod catch_up;
 mod chain;
 mod connection_source;
 mod connector;
@@ -21,6 +23,8 @@ mod metrics;
 mod observer;
 mod pool;
 mod registry;
+#[cfg(feature = "sql")]
+mod saga_step;
 mod settings;
 mod settlement;
 mod settler;
@@ -30,6 +34,8 @@ mod status;
 mod watchdog;
 mod worker;
 
+#[cfg(feature = "sql")]
+pub(crate) use catch_up::SAMPLE_INTERVAL;
 pub use container::ListenerContainer;
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryOutcome, DeliveryReport, SlowListener};

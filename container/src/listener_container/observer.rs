@@ -74,6 +74,8 @@ pub enum DeliveryOutcome {
     /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the redelivery
     /// limit.
     Redelivered,
+    /// A saga's method failed. The message was stored with its instance for another attempt, and acknowledged.
+    Stored,
     /// The handler failed and the message was dead-lettered.
     DeadLettered,
     /// The handler failed and the message was dropped without being dead-lettered.

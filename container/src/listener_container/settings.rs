@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{Clock, ConnectionFactory, Destination, Selector, SendOptions};
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
+use tokio_util::sync::CancellationToken;
 
 use super::DeliveryObserver;
 use crate::beans::Beans;
@@ -64,6 +65,9 @@ pub struct ContainerSettings {
     /// The observer of delivery outcomes and slow-consumer events.
     #[doc(hidden)]
     pub observer: Option<Arc<dyn DeliveryObserver>>,
+    /// The token that is cancelled when handlers may begin to run. Default: none, so they run at once.
+    #[doc(hidden)]
+    pub started: Option<CancellationToken>,
 }
 
 impl ContainerSettings {
@@ -96,6 +100,7 @@ impl ContainerSettings {
             beans: Arc::new(Beans::new()),
             clock: Clock::system(),
             observer: None,
+            started: None,
         }
     }
 
@@ -139,6 +144,12 @@ impl ContainerSettings {
         } else {
             None
         }
+    }
+
+    /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic, or the
+    /// queue of a virtual topic.
+    pub(crate) fn is_subscriber(&self) -> bool {
+        self.destination.is_topic() || self.destination.name().starts_with("Consumer.")
     }
 
     /// Returns whether closing a worker's consumer makes its prefetched messages available to other

@@ -117,6 +117,9 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 
 /// Returns how to release a failed message, as selected by the error's [`Disposition`].
 pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, DeliveryOutcome) {
+    if failure.is_stored {
+        return (Release::Stored, DeliveryOutcome::Stored);
+    }
     let cause = cause(shared.listener.id, failure.kind, &failure.text);
     match failure.disposition {
         Disposition::Redeliver { delay } => {

@@ -24,6 +24,8 @@ pub(super) struct Shared {
     pub(super) settings: ContainerSettings,
     pub(super) connector: Connector,
     pub(super) counters: Counters,
+    #[cfg(feature = "sql")]
+    pub(super) catch_up: super::catch_up::CatchUp,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
@@ -71,6 +73,8 @@ impl Shared {
             listener,
             connector,
             counters: Counters::default(),
+            #[cfg(feature = "sql")]
+            catch_up: super::catch_up::CatchUp::new(settings.clock.now()),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
@@ -129,6 +133,13 @@ impl Shared {
 
     pub(super) fn is_stopping(&self) -> bool {
         matches!(self.state(), ContainerState::Stopping | ContainerState::Stopped)
+    }
+
+    /// Waits until the application's other listeners have subscribed, so that none misses what this one publishes.
+    pub(super) async fn wait_for_startup(&self) {
+        if let Some(started) = &self.settings.started {
+            started.run_until_cancelled(self.wait_for_stop()).await;
+        }
     }
 
     /// Waits until shutdown begins.

@@ -211,6 +211,7 @@ impl ReceiveLoop<'_> {
             Ok(opened) => self.consumer = Some(opened),
             Err(error) => return State::Failed(error),
         }
+        self.worker.shared.wait_for_startup().await;
         // The container's state may have changed during the wait.
         State::Deciding
     }

@@ -1,144 +1,91 @@
-//! One call of a saga's method: which messages reach the method, and what is stored afterwards.
+//! One call of a saga's method, and what is stored afterwards.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Destination, DiscardReason, Message, SendOptions};
-use corriere_sql::saga::{
-    EARLY_MESSAGE_LIMIT, EventKind, Instance, MAX_DEFERRED_MESSAGES, SagaStore, Status, Step, has_waited,
-    timeout_key,
-};
-use corriere_sql::{Inbox, InboxError, InboxTransaction, Outbox};
-use corriere_templates::DestinationResolver;
+use corriere_core::{DiscardReason, Message, SendOptions, Timestamp};
+use corriere_sql::saga::{Envelope, EventKind, Instance, SagaStore, Status, Step};
+use corriere_sql::{InboxError, InboxTransaction, Outbox};
+use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
 use corriere_templates::telemetry::{SPAN_TARGET, SendObservation};
-use parking_lot::Mutex;
 use tracing::{Instrument, Span, info_span};
 
-use super::state::{read_state, write_state};
-use super::{Saga, SagaState};
-use crate::beans::{Bean, BeanRequest};
+use super::admission::{Admission, SagaRole, SagaRoute, admit};
+use super::state::{check_version, read_state, write_state};
+use super::{Saga, SagaState, TimeoutChange};
+use crate::beans::BeanRequest;
 use crate::listener::inbox::begin_error;
-use crate::listener::{BoxFuture, Disposition, Invocation, ListenerError, Outcome};
-use crate::listener_container::ContainerSettings;
+use crate::listener::saga_context::{SagaContext, SagaTarget};
+use crate::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
 
 /// The time after which a message that reached an outdated program is delivered again.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
 
-/// A method of a saga.
-#[derive(Debug)]
-pub struct SagaMethod {
-    /// The name of the method.
-    pub name: &'static str,
-    /// The messages that the method receives.
-    pub role: SagaRole,
-    /// The queue that only this method consumes, if it has one. Timeouts arrive there. So do the held messages of a
-    /// topic, because publishing them again would reach the other subscribers too.
-    pub own_queue: Option<&'static str>,
-}
-
-impl SagaMethod {
-    /// The beans that each method needs. Like an `Inbox` argument, it lists the outbox second.
-    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
-
-    fn own_queue(&self) -> Option<Destination> {
-        Destination::queue(self.own_queue?).ok()
-    }
-}
-
-/// The messages that a method receives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SagaRole {
-    /// `#[start]`
-    Start,
-    /// `#[on]`
-    Event,
-    /// `#[on(after_completion)]`
-    EventOrLate,
-    /// `#[timeout]`
-    Timeout,
-}
-
-/// What an invocation of a saga's listener knows in addition to that of another listener.
-#[derive(Debug)]
-pub(crate) struct SagaContext {
-    /// The listener's destination.
-    destination: Destination,
-    resolver: Arc<dyn DestinationResolver>,
-    /// The step's transaction, until the method takes it as an `Inbox` argument. The mutex is never locked. It
-    /// exists only so that `Invocation` implements `Sync`.
-    pub(crate) inbox: Mutex<Option<Inbox>>,
-    /// The instance that a failure of this invocation concerns.
-    target: Option<Target>,
-}
-
-#[derive(Debug)]
-struct Target {
-    store: Bean<SagaStore>,
-    saga: &'static str,
-    method: &'static SagaMethod,
-    key: String,
-}
-
-impl SagaContext {
-    pub(crate) fn new(settings: &ContainerSettings) -> Self {
-        let (destination, resolver) =
-            (settings.destination.clone(), Arc::clone(&settings.destination_resolver));
-        Self { destination, resolver, inbox: Mutex::default(), target: None }
-    }
-
-    /// Returns the queue through which a held copy of `message` reaches `method` and nobody else.
-    fn return_queue(&self, method: &SagaMethod, message: &Message) -> Option<Destination> {
-        if self.destination.is_topic() {
-            return method.own_queue();
-        }
-        let queue = if self.destination.is_physical() {
-            &self.destination
-        } else {
-            // A broker that forwards a message can keep the sender's destination, which has other consumers.
-            let sent_to = message.headers().destination.as_ref();
-            sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
-        };
-        Destination::queue(queue.name()).ok()
-    }
-}
-
 /// The transaction around one call of a method of a saga.
 ///
-/// The generated code calls [`begin`](Self::begin), extracts the remaining arguments, calls the method through
-/// [`run`](Self::run), and passes the result to [`finish`](Self::finish). The container commits after the middleware
-/// has returned. Dropping the call rolls back.
+/// The generated code calls [`begin`](Self::begin), extracts the remaining arguments of the selected
+/// [`method`](Self::method), calls it through [`run`](Self::run), and passes the result to [`finish`](Self::finish).
+/// The container commits after the middleware has returned. Dropping the call rolls back.
 #[derive(Debug)]
 pub struct SagaCall {
-    method: &'static SagaMethod,
+    saga: &'static str,
+    route: &'static SagaRoute,
+    method: &'static str,
+    is_start: bool,
     step: Step,
     span: Span,
 }
 
-/// What to do with a message, given the instance that it belongs to.
-enum Admission {
-    Call,
-    Ignore(&'static str),
-    WaitForStart,
-}
-
 impl SagaCall {
-    /// Returns the instance key of a timeout message, or an empty string if it has none.
+    /// The beans that each call needs. Like an `Inbox` argument, it lists the outbox second.
+    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
+
+    /// Returns the method and the instance key if the message is a timeout.
     #[must_use]
-    pub fn timeout_key(invocation: &Invocation) -> String {
-        timeout_key(invocation.message()).unwrap_or_default().to_owned()
+    pub fn timeout(invocation: &Invocation) -> Option<(String, String)> {
+        let envelope = Envelope::of(invocation.message()).filter(|envelope| envelope.timeout_id.is_some())?;
+        Some((envelope.method.to_owned(), envelope.key.to_owned()))
     }
 
-    /// Locks the instance `key`. Continues with its state, which is `None` only for the start method. Breaks with
-    /// the message's outcome if the method must not be called.
+    /// Returns the outcome of a message that should be a timeout of one of the listener's methods, but is not.
+    #[must_use]
+    pub fn unknown_timeout(invocation: &Invocation) -> Outcome {
+        Outcome::Failed(match Self::timeout(invocation) {
+            // During an upgrade, the next attempt may reach a newer program.
+            Some((method, _)) => {
+                ListenerError::redeliver(format!("this listener has no `#[timeout]` method `{method}`"))
+            }
+            None => ListenerError::dead_letter("the message is not a timeout of the saga"),
+        })
+    }
+
+    /// Extracts the first argument of a timeout, whose payload is JSON whatever the listener's converter is.
+    ///
+    /// # Errors
+    /// Fails if the argument cannot be extracted.
+    pub async fn timeout_argument<T: FromDelivery<Via>, Via>(
+        invocation: &mut Invocation,
+    ) -> Result<T, ListenerError> {
+        if !T::IS_PAYLOAD {
+            return T::from_delivery(invocation).await;
+        }
+        let converter = std::mem::replace(&mut invocation.converter, Arc::new(JsonConverter::new()));
+        let argument = T::from_delivery(invocation).await;
+        invocation.converter = converter;
+        argument
+    }
+
+    /// Locks the instance `key`, and selects a method of `route`. Continues with the state, unless that method starts
+    /// the instance or has none. Breaks with the message's outcome if no method must be called.
     pub async fn begin<S: SagaState>(
         invocation: &mut Invocation,
-        method: &'static SagaMethod,
+        route: &'static SagaRoute,
         key: String,
     ) -> ControlFlow<Outcome, (Self, Saga<S>, Option<S>)> {
-        match Self::try_begin(invocation, method, key).await {
+        match Self::try_begin(invocation, route, key).await {
             Ok(Some(call)) => ControlFlow::Continue(call),
             Ok(None) => ControlFlow::Break(Outcome::DONE),
             Err(error) => ControlFlow::Break(Outcome::Failed(error)),
@@ -147,72 +94,160 @@ impl SagaCall {
 
     async fn try_begin<S: SagaState>(
         invocation: &mut Invocation,
-        method: &'static SagaMethod,
+        route: &'static SagaRoute,
         key: String,
     ) -> Result<Option<(Self, Saga<S>, Option<S>)>, ListenerError> {
-        if key.is_empty() {
-            return Err(ListenerError::dead_letter(format!(
-                "the message has an empty key for saga `{}`",
-                S::NAME
-            )));
+        // A copy has a new message id and user, either of which could have been the key.
+        let key = match Envelope::of(invocation.message()) {
+            Some(envelope) if envelope.method == route.name => envelope.key.to_owned(),
+            _ => key,
+        };
+        let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
+        // A long key has been replaced by its hash, which `Saga::key` must be able to return.
+        canonical_key::<S>(call.step.instance.key())?;
+        let (instance, message) = (&mut call.step.instance, invocation.message());
+        match admit(instance, route, message) {
+            Admission::Call(role) => {
+                let Err(reason) = check_version::<S>(instance) else {
+                    return call.prepare(invocation, role).map(Some);
+                };
+                tracing::warn!(
+                    saga = S::NAME,
+                    key = instance.key(),
+                    method = route.name,
+                    "message deferred: {reason}"
+                );
+                instance.record.needs_newer_program = true;
+                let due_at = instance.now().saturating_add(NEWER_PROGRAM_WAIT);
+                call.enqueue(invocation, Some(due_at))?;
+                call.commit(invocation, EventKind::Failed, &reason);
+            }
+            Admission::Skip => call.commit(invocation, EventKind::Queued, ""),
+            Admission::DropCancelledTimeout => {
+                instance.consume(route.name, message);
+                call.commit(invocation, EventKind::Ignored, "the timeout was cancelled");
+            }
+            Admission::Ignore(reason) => {
+                DiscardReason::Application.count(1);
+                let reason = format!("the instance {reason}");
+                tracing::info!(
+                    saga = S::NAME,
+                    key = instance.key(),
+                    method = route.name,
+                    "message ignored: {reason}"
+                );
+                instance.consume(route.name, message);
+                call.commit(invocation, EventKind::Ignored, &reason);
+            }
+            Admission::Reject(reason) => return Err(call.reject(invocation, reason)),
+            Admission::WaitForStart(deadline) => {
+                call.enqueue(invocation, deadline)?;
+                call.commit(invocation, EventKind::Early, "");
+            }
+            Admission::WaitForTurn => {
+                call.enqueue(invocation, None)?;
+                call.commit(invocation, EventKind::Queued, "");
+            }
         }
+        Ok(None)
+    }
+
+    async fn lock(
+        invocation: &mut Invocation,
+        saga: &'static str,
+        route: &'static SagaRoute,
+        key: &str,
+    ) -> Result<Self, ListenerError> {
         let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
         invocation.check_outbox(&outbox)?;
-        let begun = store.begin(S::NAME, method.name, &key, invocation.message()).await;
-        let (mut step, inbox) = begun.map_err(begin_error)?;
+        let (step, inbox) =
+            store.begin(saga, route.name, key, invocation.message()).await.map_err(begin_error)?;
         invocation.begin_unit_of_work(outbox);
-        let instance = &mut step.instance;
-        let key = instance.key().to_owned();
-        let target = Target { store, saga: S::NAME, method, key: key.clone() };
-        if instance.record.is_damaged {
-            context(invocation)?.target = Some(target);
+        let (context, key) = (context(invocation)?, step.instance.key());
+        *context.inbox.get_mut() = Some(inbox);
+        context.target = Some(SagaTarget {
+            key: key.to_owned(),
+            route: route.name.to_owned(),
+            method: route.name.to_owned(),
+            can_be_first: route.can_be_first(),
+            is_rejected: false,
+        });
+        if step.instance.record.is_damaged {
             return Err(ListenerError::dead_letter(format!(
-                "instance {key:?} of saga `{}` had a corrupt `record` column; check its state, and retry or abort it",
-                S::NAME
+                "instance {key:?} of saga `{saga}` had a corrupt `record` column; check its state, and retry or abort it"
             )));
         }
-        match admit(instance, method, invocation.message()) {
-            Admission::Call => {}
-            Admission::Ignore(reason) => {
-                // A stale timeout is the framework's own message, and cancelling it is routine.
-                if method.role != SagaRole::Timeout {
-                    DiscardReason::Application.count(1);
-                    tracing::info!(saga = S::NAME, key, method = method.name, "message ignored: {reason}");
-                }
-                commit(invocation, S::NAME, method, step, EventKind::Ignored, reason);
-                return Ok(None);
-            }
-            Admission::WaitForStart => {
-                hold_early(invocation, S::NAME, method, instance)?;
-                commit(invocation, S::NAME, method, step, EventKind::Early, "");
-                return Ok(None);
-            }
+        Ok(Self { saga, route, method: route.name, is_start: false, step, span: Span::none() })
+    }
+
+    /// Creates what the method for `role` is called with.
+    fn prepare<S: SagaState>(
+        mut self,
+        invocation: &mut Invocation,
+        role: SagaRole,
+    ) -> Result<(Self, Saga<S>, Option<S>), ListenerError> {
+        self.method = self.route.method(role).ok_or("the saga has no method for this message")?;
+        self.is_start = matches!(role, SagaRole::Start | SagaRole::Restart);
+        if let Some(target) = target(invocation) {
+            self.method.clone_into(&mut target.method);
+            // A `#[missing]` method has no instance that could be failing.
+            target.is_rejected = role == SagaRole::Missing;
         }
-        context(invocation)?.target = Some(target);
-        if instance.version > S::VERSION {
-            let reason = format!(
-                "the state of saga `{}` has version {}, but this program supports only version {}",
-                S::NAME,
-                instance.version,
-                S::VERSION
-            );
-            wait_for_newer_program(invocation, method, instance, &reason)?;
-            tracing::warn!(saga = S::NAME, key, method = method.name, "message deferred: {reason}");
-            commit(invocation, S::NAME, method, step, EventKind::Failed, &reason);
-            return Ok(None);
+        let instance = &mut self.step.instance;
+        instance.consume(self.route.name, invocation.message());
+        if role == SagaRole::Restart {
+            (instance.record.ending, instance.record.traceparent) = (None, None);
         }
-        *context(invocation)?.inbox.get_mut() = Some(inbox);
-        let state = if method.role == SagaRole::Start { None } else { Some(read_state(instance)?) };
-        let span = start_span(S::NAME, method, instance, invocation.message());
+        let state =
+            if self.is_start || role == SagaRole::Missing { None } else { Some(read_state(instance)?) };
+        self.span = start_span(S::NAME, self.method, instance, invocation.message());
         let saga = Saga {
-            key,
+            key: instance.key().to_owned(),
             converter: Arc::clone(invocation.converter()),
             sends: Vec::new(),
             timeouts: Vec::new(),
+            now: instance.now(),
             is_completed: false,
             state: std::marker::PhantomData,
         };
-        Ok(Some((Self { method, step, span }, saga, state)))
+        Ok((self, saga, state))
+    }
+
+    /// Stores the message with its instance. Leaving it in the broker would hold up the messages of other instances.
+    fn enqueue(
+        &mut self,
+        invocation: &mut Invocation,
+        due_at: Option<Timestamp>,
+    ) -> Result<(), ListenerError> {
+        let message = invocation.message();
+        let Some(queue) = invocation.saga.as_ref().and_then(|context| context.return_queue(message)) else {
+            let reason = "cannot take this message yet, and a forwarded message can wait only if its method has a single queue";
+            return Err(self.reject(invocation, reason));
+        };
+        match self.step.instance.enqueue(self.route.name, message, &queue, due_at) {
+            Ok(queued) => queued.can_be_first = self.route.can_be_first(),
+            Err(error) => return Err(self.reject(invocation, &format!("cannot store this message: {error}"))),
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a message that no method can take. The sender of a request learns the reason.
+    fn reject(&self, invocation: &mut Invocation, reason: &str) -> ListenerError {
+        if let Some(target) = target(invocation) {
+            // A timeout must stay pending, so that it can be retried.
+            target.is_rejected = self.route.method(SagaRole::Timeout).is_none();
+        }
+        ListenerError::reject(format!(
+            "instance {:?} of saga `{}` {reason}",
+            self.step.instance.key(),
+            self.saga
+        ))
+    }
+
+    /// Returns the name of the method to call.
+    #[must_use]
+    pub fn method(&self) -> &'static str {
+        self.method
     }
 
     /// Runs the method in the instance's trace.
@@ -220,12 +255,13 @@ impl SagaCall {
         method.instrument(self.span.clone())
     }
 
-    /// Hands the new state and the method's actions to the transaction, unless `outcome` is a failure.
+    /// Hands the new state and the method's actions to the transaction, unless `outcome` is a failure. A `#[missing]`
+    /// method has no state.
     pub async fn finish<S: SagaState>(
         self,
         invocation: &mut Invocation,
         saga: Saga<S>,
-        state: S,
+        state: Option<S>,
         outcome: Outcome,
     ) -> Outcome {
         if matches!(outcome, Outcome::Failed(_)) {
@@ -239,16 +275,17 @@ impl SagaCall {
     }
 
     async fn apply<S: SagaState>(
-        self,
+        mut self,
         invocation: &mut Invocation,
         saga: Saga<S>,
-        state: S,
+        state: Option<S>,
     ) -> Result<(), ListenerError> {
-        let Self { method, mut step, .. } = self;
         let context = context(invocation)?;
-        step.is_shared = context.inbox.get_mut().take().is_none();
-        let (resolver, instance) = (Arc::clone(&context.resolver), &mut step.instance);
-        write_state(instance, &state)?;
+        self.step.is_shared = context.inbox.get_mut().take().is_none();
+        let resolver = Arc::clone(&context.resolver);
+        if let Some(state) = state {
+            write_state(&mut self.step.instance, &state)?;
+        }
         for (destination, message) in saga.sends {
             let destination = destination.resolve(&*resolver).map_err(ListenerError::dead_letter)?;
             let mut message = message.map_err(ListenerError::dead_letter)?;
@@ -258,110 +295,65 @@ impl SagaCall {
             observation.finish(&sent);
             sent?;
         }
-        let kind = if method.role == SagaRole::Start { EventKind::Started } else { EventKind::Handled };
-        let kind = match instance.record.ending {
-            Some(_) => kind,
-            None if saga.is_completed => {
-                instance.end(Status::Completed);
-                EventKind::Completed
-            }
-            None => {
-                for (timeout, delay) in saga.timeouts {
-                    let queue = timeout.own_queue().ok_or("the saga's name is not valid in a queue name")?;
-                    match delay {
-                        Some(delay) => instance.set_timeout(timeout.name, &queue, delay)?,
-                        None => instance.cancel_timeout(timeout.name),
-                    }
-                }
-                kind
-            }
-        };
-        commit(invocation, S::NAME, method, step, kind, "");
+        for (method, change) in saga.timeouts {
+            self.change_timeout(invocation, method, change)?;
+        }
+        let mut kind = if self.is_start { EventKind::Started } else { EventKind::Handled };
+        if saga.is_completed && self.step.instance.record.ending.is_none() {
+            self.step.instance.end(Status::Completed);
+            kind = EventKind::Completed;
+        }
+        self.commit(invocation, kind, "");
         Ok(())
     }
-}
 
-fn admit(instance: &mut Instance, method: &SagaMethod, message: &Message) -> Admission {
-    let has_started = instance.version > 0;
-    match (method.role, instance.record.ending) {
-        (_, Some(Status::Aborted)) => Admission::Ignore("the instance was aborted"),
-        (SagaRole::EventOrLate, Some(_)) => Admission::Call,
-        (_, Some(_)) => Admission::Ignore("the instance has completed"),
-        (SagaRole::Start, None) if has_started => Admission::Ignore("the instance has already started"),
-        (SagaRole::Start, None) => Admission::Call,
-        (SagaRole::Timeout, None) if instance.take_timeout(method.name, message) => Admission::Call,
-        (SagaRole::Timeout, None) => Admission::Ignore("the timeout was cancelled"),
-        (SagaRole::Event | SagaRole::EventOrLate, None) if has_started => Admission::Call,
-        (SagaRole::Event | SagaRole::EventOrLate, None) => Admission::WaitForStart,
+    fn change_timeout(
+        &mut self,
+        invocation: &mut Invocation,
+        method: &str,
+        change: TimeoutChange,
+    ) -> Result<(), ListenerError> {
+        let (saga, instance) = (self.saga, &mut self.step.instance);
+        let TimeoutChange::Set { due_at, json } = change else {
+            instance.cancel_timeout(method);
+            return Ok(());
+        };
+        let refuse = |reason: &str| {
+            ListenerError::dead_letter(format!("cannot set timeout `{method}` of saga `{saga}`: {reason}"))
+        };
+        if instance.record.ending.is_some() {
+            return Err(refuse("the instance has completed"));
+        }
+        let json = json.map_err(|error| {
+            refuse(&format!("its payload cannot be stored as JSON and read back: {error}"))
+        })?;
+        let queue = context(invocation)?
+            .timeout_queue(saga, method)
+            .ok_or_else(|| refuse("its queue has an invalid name"))?;
+        Ok(instance.set_timeout(method, &queue, due_at, json, invocation.message())?)
+    }
+
+    /// Adds an event to the history, and gives the step to the container, which commits it.
+    fn commit(self, invocation: &mut Invocation, kind: EventKind, detail: &str) {
+        let Self { saga, method, mut step, .. } = self;
+        step.instance.log(method, kind, detail);
+        step.can_return = step.instance.queued(invocation.message()).is_some();
+        invocation.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
     }
 }
 
-fn hold_early(
-    invocation: &Invocation,
-    saga: &str,
-    method: &SagaMethod,
-    instance: &mut Instance,
-) -> Result<(), ListenerError> {
-    let reason = if has_waited(invocation.message()) {
-        format!("did not start within {EARLY_MESSAGE_LIMIT:?} of this message")
-    } else {
-        let Err(obstacle) = defer(invocation, method, instance, EARLY_MESSAGE_LIMIT) else { return Ok(()) };
-        format!("has not started, and {obstacle}")
+/// Returns the key as its type displays it, so that the headers `07` and `7` reach one instance if the key is a number.
+fn canonical_key<S: SagaState>(key: &str) -> Result<String, ListenerError> {
+    let problem = match key.parse::<S::Key>() {
+        _ if key.is_empty() => "an empty key".to_owned(),
+        Ok(key) => return Ok(key.to_string()),
+        Err(_) => format!("a key that is not a `{}` of at most 255 bytes", std::any::type_name::<S::Key>()),
     };
-    Err(ListenerError::dead_letter(format!("instance {:?} of saga `{saga}` {reason}", instance.key())))
+    Err(ListenerError::dead_letter(format!("the message has {problem} for saga `{}`", S::NAME)))
 }
 
-/// Makes the message return later, when a newer program may take it. Leaving it in the broker would hold up the messages
-/// of other instances.
-fn wait_for_newer_program(
-    invocation: &Invocation,
-    method: &SagaMethod,
-    instance: &mut Instance,
-    reason: &str,
-) -> Result<(), ListenerError> {
-    instance.record.needs_newer_program = true;
-    if method.role == SagaRole::Timeout
-        && let Some(queue) = method.own_queue()
-    {
-        instance.set_timeout(method.name, &queue, NEWER_PROGRAM_WAIT)?;
-        return Ok(());
-    }
-    defer(invocation, method, instance, NEWER_PROGRAM_WAIT)
-        .map_err(|obstacle| ListenerError::dead_letter(format!("{reason}, and {obstacle}")))
-}
-
-/// Stores the message with its instance for at most `limit`, or returns the reason why that is impossible.
-fn defer(
-    invocation: &Invocation,
-    method: &SagaMethod,
-    instance: &mut Instance,
-    limit: Duration,
-) -> Result<(), String> {
-    let message = invocation.message();
-    let Some(queue) = invocation.saga.as_ref().and_then(|context| context.return_queue(method, message))
-    else {
-        let obstacle = "a message from a topic or a forwarding destination can wait only if the method's \
-                        attribute has `topic` or a single queue";
-        return Err(obstacle.to_owned());
-    };
-    match instance.defer(message, &queue, limit) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(format!("{MAX_DEFERRED_MESSAGES} messages are already waiting for it")),
-        Err(error) => Err(format!("the message cannot be stored: {error}")),
-    }
-}
-
-/// Adds an event to the history, and gives the step to the container, which commits it.
-fn commit(
-    invocation: &mut Invocation,
-    saga: &'static str,
-    method: &SagaMethod,
-    mut step: Step,
-    kind: EventKind,
-    detail: &str,
-) {
-    step.instance.log(method.name, kind, detail);
-    invocation.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
+fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
+    invocation.saga.as_mut()?.target.as_mut()
 }
 
 /// A step that is counted when it commits. Middleware can still roll it back, and call the method again.
@@ -384,7 +376,7 @@ impl InboxTransaction for CountedStep {
 }
 
 #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
-fn count(saga: &'static str, kind: EventKind) {
+pub(super) fn count(saga: &'static str, kind: EventKind) {
     #[cfg(feature = "metrics")]
     metrics::counter!(
         description: "Messages that reached an instance of a saga.",
@@ -400,11 +392,11 @@ fn context(invocation: &mut Invocation) -> Result<&mut SagaContext, ListenerErro
 /// Creates the span of a method. It belongs to the trace of the instance's start, also if the message came from another
 /// trace, to which it then has a link.
 #[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no traces"))]
-fn start_span(saga: &str, method: &SagaMethod, instance: &mut Instance, message: &Message) -> Span {
+fn start_span(saga: &str, method: &str, instance: &mut Instance, message: &Message) -> Span {
     let span = info_span!(
         target: SPAN_TARGET,
         "saga",
-        otel.name = format!("{saga} {}", method.name),
+        otel.name = format!("{saga} {method}"),
         saga.name = saga,
         saga.key = instance.key(),
     );
@@ -426,26 +418,4 @@ fn start_span(saga: &str, method: &SagaMethod, instance: &mut Instance, message:
 #[cfg(feature = "opentelemetry")]
 fn trace_id(traceparent: &str) -> Option<&str> {
     traceparent.split('-').nth(1)
-}
-
-impl Invocation {
-    /// Adds the failure of a saga's method to the history of its instance, and keeps the message for an operator's
-    /// retry unless it is discarded.
-    pub(crate) async fn record_saga_failure(&self, disposition: Disposition, error: &str) {
-        let Some(context @ SagaContext { target: Some(target), .. }) = self.saga.as_deref() else { return };
-        let Target { store, saga, method, key } = target;
-        let queue = match disposition {
-            Disposition::Postpone { .. } => return,
-            Disposition::Discard => None,
-            Disposition::Redeliver { .. } | Disposition::DeadLetter => {
-                context.return_queue(method, self.message())
-            }
-        };
-        count(saga, EventKind::Failed);
-        let recorded =
-            store.record_failure([saga, method.name, key], self.message(), queue.as_ref(), error).await;
-        if let Err(error) = recorded {
-            tracing::warn!(saga, key, %error, "cannot add a failure to the history of the saga's instance");
-        }
-    }
 }

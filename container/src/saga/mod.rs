@@ -1,29 +1,35 @@
 //! Sagas: listeners that share the stored state of one business process.
 //!
-//! `#[corriere::saga]` generates one listener per method. Each call is a [`SagaCall`], which is an inbox transaction
+//! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which is an inbox transaction
 //! that also locks the instance.
 
+mod admission;
 mod call;
+mod failure;
 #[cfg(feature = "admin")]
 mod managed;
+mod reader;
 mod state;
+mod timeout;
 
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use corriere_core::Message;
+use corriere_core::{Message, Timestamp};
 use corriere_templates::{Carries, ConversionError, DestinationRef, MessageConverter};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-pub(crate) use self::call::SagaContext;
-pub use self::call::{SagaCall, SagaMethod, SagaRole};
+pub use self::admission::{SagaRole, SagaRoute};
+pub use self::call::SagaCall;
+pub(crate) use self::failure::{Custody, FailedStep};
 #[cfg(feature = "admin")]
 pub(crate) use self::managed::managed_sagas;
-#[cfg(feature = "testing")]
-pub(crate) use self::state::read_state;
+pub use self::reader::{SagaError, SagaSnapshot, Sagas};
 pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
+pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 
 /// The actions of a saga's method. They take effect together with the new state when the method
 /// succeeds, and not at all if it fails.
@@ -33,17 +39,32 @@ pub struct Saga<S> {
     key: String,
     converter: Arc<dyn MessageConverter>,
     sends: Vec<(DestinationRef, Result<Message, ConversionError>)>,
-    /// The timeouts to set, or to cancel if the delay is `None`, in the order of the calls.
-    timeouts: Vec<(&'static SagaMethod, Option<Duration>)>,
+    /// The changes to the timeouts by method, in the order of the calls.
+    timeouts: Vec<(&'static str, TimeoutChange)>,
+    now: Timestamp,
     is_completed: bool,
     state: PhantomData<fn() -> S>,
 }
 
-impl<S> Saga<S> {
-    /// Returns the key of this instance. A key of more than 255 bytes is replaced by its hash.
+enum TimeoutChange {
+    Set { due_at: Timestamp, json: serde_json::Result<String> },
+    Cancel,
+}
+
+impl<S: SagaState> Saga<S> {
+    /// Returns the key of this instance, which is a `String` unless the saga has a `key_type`. A key of more than 255
+    /// bytes is replaced by its hash.
     #[must_use]
-    pub fn key(&self) -> &str {
-        &self.key
+    pub fn key(&self) -> S::Key {
+        self.key.parse().unwrap_or_else(|_| unreachable!("the key was parsed before the method was called"))
+    }
+}
+
+impl<S> Saga<S> {
+    /// Returns the time of the application's clock at the start of this step.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.now.0)
     }
 
     /// Sends `value` with the listener's converter. If the value cannot be converted or the destination is unknown,
@@ -54,17 +75,37 @@ impl<S> Saga<S> {
         self.sends.push((destination.into(), self.converter.encode(value)));
     }
 
-    /// Calls a `#[timeout]` method once, after `delay`. Setting a pending timeout again restarts it.
-    pub fn timeout(&mut self, timeout: SagaTimeout<S>, delay: Duration) {
-        self.timeouts.push((timeout.method, Some(delay)));
+    /// Calls a `#[timeout]` method once, after a `Duration` or at a `SystemTime`. Setting a pending timeout again
+    /// replaces it. The timeout has the properties, the correlation id and the reply destination of the current message.
+    ///
+    /// If the instance had already completed, the current message is dead-lettered.
+    pub fn timeout(&mut self, timeout: SagaTimeout<S>, when: impl Into<Deadline>) {
+        self.timeout_with(timeout, when, &());
+    }
+
+    /// Sets a [timeout](Self::timeout) whose method takes `payload`. The payload is stored as JSON. If it could not be
+    /// read back, the current message is dead-lettered.
+    pub fn timeout_with<P: Serialize + DeserializeOwned>(
+        &mut self,
+        timeout: SagaTimeout<S, P>,
+        when: impl Into<Deadline>,
+        payload: &P,
+    ) {
+        let json = serde_json::to_string(payload).and_then(|json| {
+            serde_json::from_str::<P>(&json)?;
+            Ok(json)
+        });
+        self.timeouts
+            .push((timeout.method, TimeoutChange::Set { due_at: when.into().resolve(self.now), json }));
     }
 
     /// Cancels a timeout. Its method is not called, even if the timeout is already due.
-    pub fn cancel_timeout(&mut self, timeout: SagaTimeout<S>) {
-        self.timeouts.push((timeout.method, None));
+    pub fn cancel_timeout<P>(&mut self, timeout: SagaTimeout<S, P>) {
+        self.timeouts.push((timeout.method, TimeoutChange::Cancel));
     }
 
-    /// Ends this instance and cancels its timeouts. Only `after_completion` methods receive its later messages.
+    /// Ends this instance and cancels its timeouts. Its later messages are dead-lettered, unless their method has
+    /// `after_completion`, `restart_completed` or `ignore_late`, or there is a `#[missing]` method.
     pub fn complete(&mut self) {
         self.is_completed = true;
     }
@@ -73,34 +114,5 @@ impl<S> Saga<S> {
 impl<S> fmt::Debug for Saga<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Saga").field("key", &self.key).finish_non_exhaustive()
-    }
-}
-
-/// The name of a `#[timeout]` method of the saga `S`. The method `overdue` has the constant `Self::OVERDUE`.
-pub struct SagaTimeout<S> {
-    method: &'static SagaMethod,
-    state: PhantomData<fn() -> S>,
-}
-
-impl<S> SagaTimeout<S> {
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn new(method: &'static SagaMethod) -> Self {
-        Self { method, state: PhantomData }
-    }
-}
-
-// Derived implementations would require the same traits of `S`.
-impl<S> Copy for SagaTimeout<S> {}
-
-impl<S> Clone for SagaTimeout<S> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<S> fmt::Debug for SagaTimeout<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SagaTimeout").field(&self.method.name).finish()
     }
 }

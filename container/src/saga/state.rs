@@ -1,5 +1,8 @@
 //! Converts the state of a saga to and from its stored form.
 
+use std::fmt::Display;
+use std::str::FromStr;
+
 use corriere_sql::saga::Instance;
 use serde::de::value::Error as ProbeError;
 use serde::de::{DeserializeOwned, Error, Visitor};
@@ -9,6 +12,9 @@ use crate::listener::{IntoListenerError, ListenerError, returned};
 
 /// The state of a saga. `#[corriere::saga]` implements this trait for a type that has `Serialize` and `Deserialize`.
 pub trait SagaState: JsonState + Send + 'static {
+    /// The type of the key, from `key_type`. Default: `String`.
+    type Key: Display + FromStr;
+
     /// The name under which the instances are stored.
     const NAME: &'static str;
 
@@ -68,7 +74,7 @@ pub fn upgrade_state<Stored: DeserializeOwned + Into<S>, S>(json: &[u8]) -> Resu
 /// A type that the `#[start]` method of the saga `S` can return.
 #[diagnostic::on_unimplemented(
     message = "a `#[start]` method must return the first state, but this one returns `{Self}`",
-    label = "return `Self` or `Result<Self, E>`"
+    label = "return `Self`, `(Self, REPLY)` or a `Result` of either"
 )]
 pub trait StartOutput<S, Kind> {
     /// Returns the first state.
@@ -94,8 +100,22 @@ impl<S, E: IntoListenerError<IS_SEND>, const IS_SEND: bool> StartOutput<S, retur
     }
 }
 
+/// Fails if a newer program has stored the state.
+pub(super) fn check_version<S: SagaState>(instance: &Instance) -> Result<(), String> {
+    if instance.version <= S::VERSION {
+        return Ok(());
+    }
+    Err(format!(
+        "the state of saga `{}` has version {}, but this program supports only version {}",
+        S::NAME,
+        instance.version,
+        S::VERSION
+    ))
+}
+
 /// Returns the state of an instance that has started.
-pub(crate) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, ListenerError> {
+pub(super) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, ListenerError> {
+    check_version::<S>(instance)?;
     S::read(instance.version, &instance.state).map_err(|error| {
         ListenerError::dead_letter(format!(
             "cannot read the state of saga `{}`, version {}: {error}; if the type has changed, list its former \

@@ -33,12 +33,8 @@ impl RunningTestApp {
                     self.wait_until_idle(&container).await;
                 }
                 #[cfg(feature = "sql")]
-                for store in
-                    self.application().beans().all::<corriere_sql::saga::SagaStore>().collect::<Vec<_>>()
-                {
-                    while store.release_due().await.unwrap_or(true) {
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                    }
+                while self.release_due_saga_messages().await {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 #[cfg(feature = "sql")]
                 for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {

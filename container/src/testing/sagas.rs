@@ -2,10 +2,12 @@
 
 use std::fmt::Display;
 
-use corriere_sql::saga::{Instance, SagaStore, Status};
+use corriere_core::Timestamp;
+use corriere_sql::saga::SagaStore;
 
 use super::running_app::RunningTestApp;
-use crate::saga::{SagaState, read_state};
+use crate::application::update_ready_sagas;
+use crate::saga::{SagaSnapshot, SagaState, Sagas};
 
 impl RunningTestApp {
     /// Waits until the application is [idle](Self::idle), and returns the state of the instance `key` of the saga `S`.
@@ -14,11 +16,7 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the test has not started the saga's listeners, or if the state cannot be read.
     pub async fn saga_state<S: SagaState>(&self, key: impl Display) -> Option<S> {
-        let instance = self.saga_instance(S::NAME, key.to_string()).await?;
-        if instance.version == 0 {
-            return None;
-        }
-        Some(read_state(&instance).unwrap_or_else(|error| panic!("{error}")))
+        Some(self.saga_instance(key.to_string()).await?.state)
     }
 
     /// Waits until the application is [idle](Self::idle), and returns whether the instance `key` of the saga `S` has
@@ -27,16 +25,32 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the test has not started the saga's listeners.
     pub async fn is_saga_completed<S: SagaState>(&self, key: impl Display) -> bool {
-        let instance = self.saga_instance(S::NAME, key.to_string()).await;
-        instance.is_some_and(|instance| instance.record.ending == Some(Status::Completed))
+        self.saga_instance::<S>(key.to_string()).await.is_some_and(|instance| instance.is_completed)
     }
 
-    async fn saga_instance(&self, saga: &str, key: String) -> Option<Instance> {
-        self.idle().await;
-        let has_saga = |store: &SagaStore| store.sagas().iter().any(|(name, _)| *name == saga);
-        let Some(store) = self.application().beans().all::<SagaStore>().find(|store| has_saga(store)) else {
-            panic!("saga `{saga}` was not started; pass its `DEFS` to `.listeners(…)`");
-        };
-        store.find(saga, &key).await.unwrap_or_else(|error| panic!("cannot read saga `{saga}`: {error}"))
+    async fn saga_instance<S: SagaState>(&self, key: String) -> Option<SagaSnapshot<S>> {
+        let sagas =
+            Sagas::new(self.idle().await.application().beans()).unwrap_or_else(|error| panic!("{error}"));
+        sagas.find(key).await.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The listeners must be idle.
+    pub(super) async fn release_due_saga_messages(&self) -> bool {
+        let registry = self.application().listener_registry();
+        // The test knows what the application would conclude only after waiting.
+        for container in registry.all() {
+            if container.is_receiving() {
+                container.catch_up().reach(Timestamp(u64::MAX));
+            } else {
+                container.catch_up().fall_behind(self.clock().now());
+            }
+        }
+        let stores: Vec<_> = self.application().beans().all::<SagaStore>().collect();
+        update_ready_sagas(&stores, &registry);
+        let mut is_due = false;
+        for store in stores {
+            is_due |= store.release_due().await.unwrap_or(true);
+        }
+        is_due
     }
 }

@@ -57,6 +57,9 @@ pub enum Release {
     },
     /// Discards the message by acknowledging it.
     Discard,
+    /// Acknowledges the message, which the caller has stored for another attempt.
+    #[doc(hidden)]
+    Stored,
 }
 
 impl From<Release> for AckKind {
@@ -64,7 +67,7 @@ impl From<Release> for AckKind {
         match release {
             Release::Redeliver { delay, cause } => Self::Redelivered { delay, cause },
             Release::DeadLetter { cause } => Self::Poison { cause },
-            Release::Discard => Self::Standard,
+            Release::Discard | Release::Stored => Self::Standard,
         }
     }
 }

@@ -320,7 +320,10 @@ impl ConnectionFactory {
         })
     }
 
-    pub(super) fn redelivery(&self) -> Option<&RedeliveryOverrides> {
+    /// Returns the redelivery settings of the URL.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn redelivery(&self) -> Option<&RedeliveryOverrides> {
         self.url.options.redelivery.as_ref()
     }
 

@@ -29,6 +29,10 @@ pub(super) struct SagaParts<'a> {
     pub(super) beans: &'a TokenStream,
     /// The destination constants that the saga sends to.
     pub(super) sent: &'a [TokenStream],
+    /// The variant of `SagaInput`.
+    pub(super) input: &'a TokenStream,
+    /// The timeout methods that share the listener, but not the types of its destination.
+    pub(super) timeouts: &'a [&'a Function],
 }
 
 impl<'a> Handler<'a> {
@@ -91,14 +95,16 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
         Value::Text(text) => setting(key, text),
         Value::Constant(path) => destination_constant(key, path, functions, listener),
     });
-    let arguments =
-        functions.iter().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
-    let returned = functions.iter().map(|function| &function.returned.ty);
+    let all = || functions.iter().chain(handler.saga.map_or(&[][..], |saga| saga.timeouts));
+    let arguments = all().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
+    let returned = all().map(|function| &function.returned.ty);
     let extractors = functions.iter().flat_map(|function| function.extractors());
     let payload_types = payload_types(functions);
-    let (saga, step, sent) = match handler.saga {
-        Some(SagaParts { name, beans, sent }) => (quote!(Some(#name)), quote!(#beans,), sent),
-        None => (quote!(None), TokenStream::new(), &[][..]),
+    let (saga, input, step, sent) = match handler.saga {
+        Some(SagaParts { name, beans, sent, input, .. }) => {
+            (quote!(Some(#name)), quote!(Some(#private::SagaInput::#input)), quote!(#beans,), sent)
+        }
+        None => (quote!(None), quote!(None), TokenStream::new(), &[][..]),
     };
     let blocking = functions.iter().any(|function| function.blocking);
     quote! {
@@ -112,6 +118,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
             saga: ::core::option::Option::#saga,
+            saga_input: ::core::option::Option::#input,
             payload_types: #payload_types
                 #(.sending(#sent, #private::PayloadProbe::of(&#sent).strip_wrapper().payload_type()))*,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),

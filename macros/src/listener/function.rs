@@ -35,6 +35,7 @@ pub(super) enum Source {
 
 /// The handler's return type. The macro cannot tell whether the type is a `Result`, because it cannot resolve
 /// type aliases. The generated code makes that distinction at compile time instead.
+#[derive(Clone)]
 pub(super) struct Output {
     pub(super) ty: TokenStream,
     pub(super) span: Span,

@@ -34,7 +34,7 @@ pub(super) fn function(function: &Function) -> TokenStream {
     } else {
         into_outcome(function, &quote!(#call.await), &quote!(&**#invocation.converter()))
     };
-    handler_fn(function, &invocation, &quote!(#(#arguments)* #called))
+    handler_fn(&[function], &invocation, &quote!(#(#arguments)* #called))
 }
 
 /// Returns the name of a local variable. Mixed-site hygiene avoids clashes with user identifiers.
@@ -80,10 +80,12 @@ pub(super) fn into_outcome(function: &Function, call: &TokenStream, converter: &
     quote_spanned!(span=> <#ty as #private::IntoOutcome<#kind>>::into_outcome(#call, #converter))
 }
 
-/// Generates the checks of the handler's signature, and a `HandlerFn` whose async body is `body`.
-pub(super) fn handler_fn(function: &Function, invocation: &Ident, body: &TokenStream) -> TokenStream {
-    let (private, path) = (quote!(::corriere::__private), &function.path);
-    let checks = [check_arguments(function), check_return_type(function)];
+/// Generates the checks of the handlers' signatures, and a `HandlerFn` whose async body is `body`.
+pub(super) fn handler_fn(functions: &[&Function], invocation: &Ident, body: &TokenStream) -> TokenStream {
+    let private = quote!(::corriere::__private);
+    let paths = functions.iter().map(|function| &function.path);
+    let checks =
+        functions.iter().flat_map(|function| [check_arguments(function), check_return_type(function)]);
     quote! {{
         #(#checks)*
 
@@ -92,7 +94,7 @@ pub(super) fn handler_fn(function: &Function, invocation: &Ident, body: &TokenSt
         }
 
         // Using the handler as a value stops clippy from suggesting changes to its signature.
-        let _ = #path;
+        #(let _ = #paths;)*
         __corriere_invoke
     }}
 }

@@ -231,8 +231,8 @@ impl RaftNetworkV2<Types> for Peer {
 
 #[cfg(test)]
 mod tests {
+    use corriere_journal::JournalOptions;
     use corriere_store::fs::SimFileSystem;
-    use corriere_journal::{JournalOptions};
 
     use super::*;
     use crate::error::Failure;

@@ -101,8 +101,8 @@ fn not_a_member(name: &str) -> String {
 mod tests {
     use std::sync::Arc;
 
+    use corriere_journal::JournalOptions;
     use corriere_store::fs::SimFileSystem;
-    use corriere_journal::{JournalOptions};
 
     use super::*;
     use crate::{Node, Options};

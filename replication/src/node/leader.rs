@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use corriere_journal::JournalStore;
 use corriere_journal::replica::encode_operations;
+use corriere_store::{StoreError, StoreEvent};
 use openraft::impls::ProgressResponder;
 use openraft::{LogIdOptionExt, ServerState};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use corriere_journal::{JournalStore};
-use corriere_store::{StoreError, StoreEvent};
 
 use super::{Context, Running, StoreRequest, TICK};
 use crate::storage::{blocking, registers};

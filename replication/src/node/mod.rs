@@ -15,12 +15,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use corriere_journal::{JournalOptions, OpenError};
 use corriere_store::fs::FileSystem;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
-use corriere_journal::{JournalOptions, OpenError};
 
 use crate::error::{Error, Failure};
 use crate::network::{Dialer, Peers, Report, Warnings};

@@ -4,11 +4,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_store::fs::FileSystem;
 use corriere_core::Message;
-use tokio::sync::oneshot;
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreEvent, StoreOperation, StoredId};
+use corriere_store::fs::FileSystem;
+use corriere_store::{
+    Completion, MessageStore, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreEvent,
+    StoreOperation, StoredId,
+};
+use tokio::sync::oneshot;
 
 use crate::error::{Error, Failure};
 

@@ -1,21 +1,23 @@
 //! The Raft log, kept as the messages of a journal of its own.
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::collections::{VecDeque};
 
 use corriere_core::{Destination, Message};
+use corriere_journal::JournalStore;
+use corriere_store::{
+    Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation, StoredId,
+};
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use corriere_journal::{JournalStore};
-use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreError, StoreOperation, StoredId};
 
 use super::journal;
 use crate::Error;

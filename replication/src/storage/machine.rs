@@ -3,21 +3,21 @@
 //! The machine keeps its own state in placeholder subscriptions, so that the state is atomic with the messages and
 //! is part of every snapshot. A placeholder's offline time holds one integer, and its selector holds text.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
-use corriere_store::fs::FileSystem;
-use corriere_journal::replica::decode_operations;
 use corriere_core::{Destination, Timestamp};
+use corriere_journal::replica::decode_operations;
+use corriere_journal::{InFlight, JournalOptions, JournalStore};
+use corriere_store::fs::FileSystem;
+use corriere_store::{MessageStore, Recovered, StoreError, StoreOperation, SubscriptionName};
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use corriere_journal::{InFlight, JournalOptions, JournalStore};
-use corriere_store::{MessageStore, Recovered, StoreError, StoreOperation, SubscriptionName};
 
 use super::journal::{self, blocking};
 use super::registers;

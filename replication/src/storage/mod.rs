@@ -11,20 +11,18 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet};
 
+use corriere_journal::JournalOptions;
+use corriere_journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories};
+use corriere_store::MessageStore;
 use corriere_store::fs::FileSystem;
-use corriere_journal::replica::{
-    JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, check_format, store_directories,
-};
 use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
-use corriere_journal::{JournalOptions};
-use corriere_store::{MessageStore};
 
 pub(crate) use self::journal::blocking;
 pub(crate) use self::log::Log;

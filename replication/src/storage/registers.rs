@@ -7,9 +7,9 @@
 //! The registers from [`FIRST_MEMBER`] on hold the number of committed entries that a node has acknowledged. They only
 //! grow. A node that has fewer entries has lost some, for example because it was restored from a backup.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
-use corriere_journal::{InFlight};
+use corriere_journal::InFlight;
 use corriere_store::{Attempt, AttemptSlot, DispatchMark, StoredId};
 
 use crate::types::NodeId;

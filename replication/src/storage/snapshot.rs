@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_journal::JournalOptions;
 use corriere_journal::replica::{
     CHECKPOINT_PATH, Export, ExportedFile, JOURNAL_DIRECTORY, REPLICATION_DIRECTORY, Replacement,
 };
+use corriere_store::MessageStore;
+use corriere_store::fs::{FileSystem, OpenMode};
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
-use corriere_journal::{JournalOptions};
-use corriere_store::{MessageStore};
 
 use super::journal::{self, blocking};
 use super::machine::State;

@@ -1,13 +1,13 @@
 //! Tests of a node's storage, on a simulated disk.
 
-use corriere_store::fs::{CrashMode, OpenMode, SimFileSystem};
+use corriere_core::{ConnectionId, Destination, Message};
 use corriere_journal::inspect::repair;
 use corriere_journal::replica::{MOVING_MARKER, encode_operations};
-use corriere_core::{ConnectionId, Destination, Message};
+use corriere_store::fs::{CrashMode, OpenMode, SimFileSystem};
+use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
-use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::*;
 use crate::types::{Entry, Proposal, Types};

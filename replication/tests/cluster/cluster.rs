@@ -1,18 +1,21 @@
 //! A cluster in this process. Each member has a simulated disk, and runs a broker while it leads.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::collections::{BTreeSet};
 
-use corriere_store::fs::{CrashMode, SimFileSystem};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, RedeliveryPolicy};
+use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
+use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_store::{
+    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
+    StoredId, WriteBatch,
+};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use corriere_journal::{JournalOptions};
-use corriere_store::{Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher, StoredId, WriteBatch};
 
 use crate::history::Violation;
 use crate::random::Random;

@@ -1,16 +1,19 @@
 //! Forming a cluster, changing its members, and rejecting the wrong ones.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use std::collections::{BTreeSet};
 
-use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
+use corriere_journal::JournalStore;
 use corriere_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
-use corriere_journal::{JournalStore};
-use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction, StoredId};
+use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
+use corriere_store::{
+    Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction,
+    StoredId,
+};
 
 use crate::certificates::Certificates;
 use crate::cluster::{Cluster, DIRECTORY, Machine};

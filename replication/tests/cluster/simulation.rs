@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use corriere_store::fs::CrashMode;
 use corriere_replication::Error;
+use corriere_store::fs::CrashMode;
 
 use crate::cluster::{Cluster, DIRECTORY};
 use crate::history::{Id, Violation};

@@ -9,14 +9,14 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::FileSystem;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Error, Message, SendOptions, Session};
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_replication::{ClusterStatus, Role};
+use corriere_store::fs::FileSystem;
+use corriere_store::{MessageStore, ScanRange};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{MessageStore, ScanRange};
 
 use super::history::{Event, History, Id, Outcome, Stored};
 

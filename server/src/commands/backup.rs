@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_journal::backup;
 use corriere_journal::replica::store_directories;
+use corriere_store::fs::{Disk, FileSystem};
 use serde_json::json;
 use ureq::http::Method;
-use corriere_journal::{backup};
 
 use super::broker::{load_configuration, set_data_directory};
 use crate::api::{Api, Endpoint};

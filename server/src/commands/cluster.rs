@@ -6,10 +6,10 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use corriere::config::Document;
-use corriere_store::fs::Disk;
+use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, Member, MemberStatus};
+use corriere_store::fs::Disk;
 use serde_json::json;
-use corriere_journal::{JournalOptions};
 
 use super::Incomplete;
 use crate::member;

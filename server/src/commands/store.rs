@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use corriere_store::fs::{Disk, FileSystem};
 use corriere_journal::inspect::{self, Finding};
+use corriere_store::fs::{Disk, FileSystem};
 use serde_json::json;
 
 use super::Incomplete;

@@ -114,7 +114,7 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
             verify_open::<DB>(&mut transaction, &listener, &key).await?;
             for message in sends {
-                send::insert::<DB>(&mut transaction, Arc::unwrap_or_clone(message)).await?;
+                send::insert::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
             Ok(transaction.commit().await?)
         })

@@ -21,10 +21,10 @@ pub(crate) fn message_key(message: &Message) -> Option<String> {
     property(message, MESSAGE_KEY).or_else(|| message.original_id())
 }
 
-/// Returns the key that identifies the message's group (`JMSXGroupID`), or an empty string if the message has
-/// no group. Messages in the same group must be published in order.
-pub(super) fn group_key(message: &Message) -> String {
-    property(message, GROUP_ID).map(|group| scoped(message, &group)).unwrap_or_default()
+/// Returns the key of the rows that must be published in order with `message`: those of its `JMSXGroupID`, or else those
+/// of its `sender`. The key is empty if it has neither.
+pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
+    property(message, GROUP_ID).as_deref().or(sender).map(|group| scoped(message, group)).unwrap_or_default()
 }
 
 pub(crate) fn destination(message: &Message) -> String {

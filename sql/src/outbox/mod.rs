@@ -50,7 +50,7 @@ pub struct Outbox {
 impl Outbox {
     /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task that
     /// publishes the outbox's messages through `factory`. The relay has two database connections of its own,
-    /// so that a busy application cannot starve it.
+    /// so that a busy application cannot starve it. It publishes nothing until [`Outbox::open`].
     ///
     /// # Errors
     /// Fails if the database is unreachable, a privilege is missing, or the schema was created by a newer
@@ -75,12 +75,19 @@ impl Outbox {
             factory,
             options,
             wakeup: Notify::new(),
+            opened: CancellationToken::new(),
             stop: CancellationToken::new(),
             last_status: Mutex::default(),
         });
         outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
         Ok(Self { relay, task: Mutex::new(Some(task)) })
+    }
+
+    /// Lets the relay publish. Call this method once the application's subscriptions exist.
+    #[doc(hidden)]
+    pub fn open(&self) {
+        self.relay.opened.cancel();
     }
 
     /// Returns the connection factory that the relay publishes through.

@@ -4,17 +4,17 @@
 //! the previous row. Two relays that overlap after a lease has expired can therefore publish duplicates, but the
 //! first copies of a group's messages still arrive in order.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{HashMap};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session};
+use corriere_store::decode_message;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
-use corriere_store::{decode_message};
 
 use super::keys;
 use super::tables::{BatchResult, OutboxRow};

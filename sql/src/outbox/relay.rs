@@ -43,6 +43,8 @@ pub(super) struct Relay {
     pub(super) factory: ConnectionFactory,
     pub(super) options: OutboxOptions,
     pub(super) wakeup: Notify,
+    /// Cancelled when the relay may begin to publish.
+    pub(super) opened: CancellationToken,
     pub(super) stop: CancellationToken,
     pub(super) last_status: Mutex<OutboxStatus>,
 }
@@ -60,6 +62,7 @@ impl Relay {
     }
 
     async fn publish_until_stopped(&self) {
+        self.stop.run_until_cancelled(self.opened.cancelled()).await;
         let (mut state, mut is_failing) = (PublisherState::default(), false);
         while !self.stop.is_cancelled() {
             let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);

@@ -104,14 +104,16 @@ async fn store<DB: Driver>(
     staged: Result<(MessageId, Message), TemplateError>,
 ) -> Result<MessageId, TemplateError> {
     let (id, message) = staged?;
-    insert::<DB>(connection, message).await.map_err(|error| TemplateError::Outbox(error.into()))?;
+    insert::<DB>(connection, message, None).await.map_err(|error| TemplateError::Outbox(error.into()))?;
     Ok(id)
 }
 
-/// Inserts `message` into the outbox table. The caller must already have set its headers.
+/// Inserts `message` into the outbox table. The caller must already have set its headers. Messages without a
+/// group are published in order if they have the same destination and `sender`.
 pub(crate) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
+    sender: Option<&str>,
 ) -> sqlx::Result<()> {
     // No broker would accept the row, so it would block its message group forever.
     if let Some(destination) = &message.headers().destination
@@ -133,7 +135,8 @@ pub(crate) async fn insert<DB: Driver>(
     let encoded = encode(&mut message, stable_key)?;
     let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
                      VALUES ({now}, ?, ?, ?, ?)";
-    let (destination, group) = (keys::bounded(keys::destination(&message)), keys::group_key(&message));
+    let (destination, group) =
+        (keys::bounded(keys::destination(&message)), keys::group_key(&message, sender));
     DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
 }
 

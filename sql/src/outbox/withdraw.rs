@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_core::{ConnectionFactory, Destination, Schedule};
+use corriere_store::decode_message;
 use corriere_templates::outboxes::{RunningOutbox, Withdrawal};
-use corriere_store::{decode_message};
 
 use super::keys;
 use super::relay::Relay;

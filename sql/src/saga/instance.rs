@@ -1,63 +1,36 @@
 //! One instance of a saga, and the changes that a transaction makes to it.
 
-use std::time::Duration;
-
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
-use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID};
-use corriere_core::schedule::{CRON, DELAY, JOB_ID, PERIOD, REPEAT};
-use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, Value};
+use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp};
+use corriere_store::decode_message;
 use sqlx::{Any, AnyConnection, Row};
-use corriere_store::{decode_message};
 
-use super::record::{Event, EventKind, Record, Status};
+use super::envelope::{self, Envelope, deduplication_key};
+use super::record::{Event, EventKind, Queued, Record, Status};
 use super::tables::{
-    HELD_ROW, TIMEOUT_PREFIX, TIMEOUT_RESEND_INTERVAL, blob, column, release, reschedule, text,
+    HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, column, copy_to_outbox, reschedule, text,
 };
 use crate::dialect::Dialect;
 use crate::outbox::{Driver, keys, send};
 
-/// How long a message waits for the start of its instance.
-pub const EARLY_MESSAGE_LIMIT: Duration = Duration::from_hours(1);
-/// The number of messages that can wait for the start of one instance, or for a program that can read its state.
-pub const MAX_DEFERRED_MESSAGES: usize = 1_000;
+/// The number of messages that one instance can queue. Each step reads and writes their list.
+pub const MAX_QUEUED_MESSAGES: usize = 10_000;
 /// The number of failed messages that an instance keeps for a retry. The others are only in the dead-letter queue.
 const MAX_FAILED_MESSAGES: usize = 100;
 const MAX_DETAIL_CHARS: usize = 500;
 const NEVER: Timestamp = Timestamp(u64::MAX);
-const DEFERRED_PREFIX: &str = "deferred ";
+const QUEUED_PREFIX: &str = "queued ";
 
-/// The property of a timeout message that holds the key of its instance.
-const INSTANCE_KEY: &str = "corriereSagaKey";
-/// The property that marks a message that has been held for the start of its instance.
-const WAITED: &str = "corriereSagaWaited";
-/// The property of a held copy that names the destination of the original.
-const SOURCE: &str = "corriereSagaSource";
-
-/// Returns the key of the instance that the timeout `message` belongs to.
-#[must_use]
-pub fn timeout_key(message: &Message) -> Option<&str> {
-    message.properties().get(INSTANCE_KEY)?.as_str()
-}
-
-/// Returns whether `message` has already waited for the start of its instance.
-#[must_use]
-pub fn has_waited(message: &Message) -> bool {
-    message.properties().get(WAITED).is_some()
-}
-
-/// Returns the deduplication key of `message`. It includes the destination, because a method with a wildcard or a list
-/// receives a copy of one send from each matching destination.
-pub(super) fn deduplication_key(message: &Message) -> Option<String> {
-    keys::message_key(message).map(|key| format!("{} {key}", source(message)))
-}
-
-/// Returns the destination from which `message` first reached its method. A held copy can return through another.
-fn source(message: &Message) -> String {
-    match message.properties().get(SOURCE).and_then(Value::as_str) {
-        Some(source) => source.to_owned(),
-        None => keys::destination(message),
-    }
+/// Where a delivered message stands among the queued messages of its instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Place {
+    /// It is the message's turn.
+    Next,
+    /// The message is new, and earlier messages must be applied first.
+    Last,
+    /// The message is a copy that has arrived out of turn. Its row will be sent again.
+    Premature,
 }
 
 /// An instance as it was read from the database, with the changes that have not been written yet.
@@ -82,7 +55,7 @@ pub struct Instance {
 #[derive(Debug)]
 enum Change {
     Hold { name: String, due_at: Timestamp, destination: String, group: String, message: Vec<u8> },
-    Release(String),
+    Send(String),
     Reschedule(String, Timestamp),
     Delete(String),
 }
@@ -131,17 +104,17 @@ impl Instance {
     /// an instance that was failing, so an operator decides whether the instance continues.
     async fn rebuild_record(&mut self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let select = "SELECT name, due_at, message FROM corriere_saga_held \
-                      WHERE saga = ? AND instance_key = ? ORDER BY due_at";
+                      WHERE saga = ? AND instance_key = ? ORDER BY name";
         let select = sqlx::query(Any::dialect(connection).sql(select)).bind(&self.saga).bind(&self.key);
         let rows = select.fetch_all(connection).await?;
         for row in rows {
             let (name, due_at) = (text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
             if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
                 let message = decode_message(&blob(&row, 2)?.into());
-                let message_key = message.and_then(|message| keys::message_key(&message)).unwrap_or_default();
-                self.record.timeouts.insert(method.to_owned(), (due_at, message_key));
-            } else if name.starts_with(DEFERRED_PREFIX) {
-                self.record.deferred.push((due_at, name));
+                let id = message.as_ref().and_then(timeout_id).unwrap_or_default();
+                self.record.timeouts.insert(method.to_owned(), (due_at, id.to_owned()));
+            } else if name.starts_with(QUEUED_PREFIX) {
+                self.record.queued.push(Queued { name, since: self.now.0, ..Queued::default() });
             } else {
                 self.record.failed.push(name);
             }
@@ -167,7 +140,10 @@ impl Instance {
         let on_conflict = match Any::dialect(connection) {
             // `INSERT IGNORE` takes a shared lock, and two transactions that upgrade it deadlock.
             Dialect::MySql => "ON DUPLICATE KEY UPDATE version = version",
-            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT DO NOTHING",
+            // `DO NOTHING` would not lock the row, so another step could delete it before it is read.
+            Dialect::Postgres | Dialect::Sqlite => {
+                "ON CONFLICT (saga, instance_key) DO UPDATE SET version = corriere_saga.version"
+            }
         };
         let insert = format!(
             "INSERT INTO corriere_saga (saga, instance_key, status, status_since, state_name, version, state, record) \
@@ -179,8 +155,11 @@ impl Instance {
         Self::read(connection, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Writes the changes. The transaction must have locked the instance.
-    pub(super) async fn save(self, connection: &mut AnyConnection) -> sqlx::Result<()> {
+    /// Writes the changes. The transaction must have locked the instance. Returns whether the outbox has new rows.
+    pub(super) async fn save(mut self, connection: &mut AnyConnection) -> sqlx::Result<bool> {
+        self.send_next();
+        let has_sent = self.changes.iter().any(|change| matches!(change, Change::Send(_)));
+        let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty();
         let (dialect, status) = (Any::dialect(connection), self.status().name());
         let (saga, key) = (self.saga.as_str(), self.key.as_str());
         for change in self.changes {
@@ -193,7 +172,7 @@ impl Instance {
                     let insert = insert.bind(column(due_at)).bind(destination).bind(group).bind(message);
                     insert.execute(&mut *connection).await?;
                 }
-                Change::Release(name) => release(connection, [saga, key, &name]).await?,
+                Change::Send(name) => copy_to_outbox(connection, [saga, key, &name]).await?,
                 Change::Reschedule(name, due_at) => {
                     reschedule(connection, [saga, key, &name], due_at).await?;
                 }
@@ -202,6 +181,11 @@ impl Instance {
                         .await?;
                 }
             }
+        }
+        if is_vacant {
+            let delete = "DELETE FROM corriere_saga WHERE saga = ? AND instance_key = ?";
+            Any::execute(connection, delete, &[saga, key], None).await?;
+            return Ok(has_sent);
         }
         // Assigning an indexed column costs an index update even if the value stays the same.
         let new_status = if status == self.stored_status {
@@ -216,7 +200,8 @@ impl Instance {
         let record = serde_json::to_vec(&self.record).map_err(|error| sqlx::Error::Encode(error.into()))?;
         let update = sqlx::query(dialect.sql(&update)).bind(i64::from(self.version)).bind(self.state);
         let update = update.bind(keys::bounded(self.state_name)).bind(record).bind(saga).bind(key);
-        update.execute(connection).await.map(drop)
+        update.execute(connection).await?;
+        Ok(has_sent)
     }
 
     /// Returns the key as it is stored. A long key is replaced by its hash.
@@ -225,10 +210,27 @@ impl Instance {
         &self.key
     }
 
+    /// Returns the time at which the instance was read.
+    #[must_use]
+    pub fn now(&self) -> Timestamp {
+        self.now
+    }
+
+    /// Returns the name under which the outbox keeps the instance's sends in order.
+    pub(super) fn sender(&self) -> String {
+        format!("saga {} {}", self.saga, self.key)
+    }
+
+    /// Returns whether a message waits for another attempt, and holds back the later ones.
+    #[must_use]
+    pub fn is_retrying(&self) -> bool {
+        self.record.needs_newer_program || self.next_queued().is_some_and(|next| next.failures > 0)
+    }
+
     /// Returns the stage of the instance's life.
     #[must_use]
     pub fn status(&self) -> Status {
-        if self.record.is_damaged || self.record.needs_newer_program || !self.record.failed.is_empty() {
+        if self.record.is_damaged || self.is_retrying() || !self.record.failed.is_empty() {
             return Status::Failing;
         }
         match self.record.ending {
@@ -249,37 +251,43 @@ impl Instance {
         });
     }
 
-    /// Replaces the state, and releases the messages that have waited for the start or for this program.
+    /// Replaces the state.
     pub fn set_state(&mut self, version: u32, name: String, json: Vec<u8>) {
         (self.version, self.state_name, self.state) = (version, name, json);
-        self.release_deferred();
+        self.stop_waiting();
     }
 
     /// Ends the instance as `Completed` or `Aborted`, and drops its timeouts and its copies of failed messages.
     pub fn end(&mut self, ending: Status) {
         self.record.ending = Some(ending);
         self.record.is_damaged = false;
-        self.release_deferred();
+        self.stop_waiting();
         let timeouts =
             std::mem::take(&mut self.record.timeouts).into_keys().map(|method| timeout_row(&method));
         self.changes.extend(timeouts.chain(self.record.failed.drain(..)).map(Change::Delete));
     }
 
-    /// Makes `queue` receive a timeout message for `method` after `delay`, instead of any earlier one.
+    /// Makes `queue` receive a timeout message for `method` at `due_at`, instead of any earlier one. It has the body
+    /// `json` and the headers of `cause`.
     ///
     /// # Errors
     /// Fails if the message cannot be encoded.
-    pub fn set_timeout(&mut self, method: &str, queue: &Destination, delay: Duration) -> sqlx::Result<()> {
+    pub fn set_timeout(
+        &mut self,
+        method: &str,
+        queue: &Destination,
+        due_at: Timestamp,
+        json: String,
+        cause: &Message,
+    ) -> sqlx::Result<()> {
         self.cancel_timeout(method);
-        let mut message = Message::text("");
-        let properties = message.properties_mut_unchecked();
-        properties.set_unchecked(INSTANCE_KEY, Value::String(self.key.as_str().into()));
+        let id = ConnectionId::unique().to_string();
+        let mut message = envelope::timeout(&id, json, cause);
         if let Some(traceparent) = &self.record.traceparent {
-            properties.set_unchecked("traceparent", Value::String(traceparent.as_str().into()));
+            message.properties_mut_unchecked().set_unchecked("traceparent", traceparent.as_str().into());
         }
-        let (due_at, message_key) = (self.now.saturating_add(delay), ConnectionId::unique().to_string());
-        self.hold(timeout_row(method), due_at, queue, message, &message_key)?;
-        self.record.timeouts.insert(method.to_owned(), (due_at.0, message_key));
+        self.hold(timeout_row(method), due_at, method, queue, message, &id)?;
+        self.record.timeouts.insert(method.to_owned(), (due_at.0, id));
         Ok(())
     }
 
@@ -290,59 +298,140 @@ impl Instance {
         }
     }
 
-    /// Marks the timeout of `method` as fired. Returns `false` if `message` belongs to a timeout that has been
-    /// cancelled or replaced.
-    pub fn take_timeout(&mut self, method: &str, message: &Message) -> bool {
-        let expected = self.record.timeouts.get(method).map(|(_, message_key)| message_key);
-        let is_current = expected.is_some() && expected == keys::message_key(message).as_ref();
-        if is_current {
-            self.cancel_timeout(method);
-        }
-        is_current
+    /// Returns whether `message` is a timeout of `method` that has not fired, and is neither cancelled nor replaced.
+    #[must_use]
+    pub fn awaits_timeout(&self, method: &str, message: &Message) -> bool {
+        self.record.timeouts.get(method).is_some_and(|(_, id)| timeout_id(message) == Some(id))
     }
 
-    /// Keeps `message` until a method succeeds or `limit` has passed, and then sends it to `queue`. Returns `false` if
-    /// [`MAX_DEFERRED_MESSAGES`] are already waiting.
+    /// Returns the queued message that is applied next. Before the start, early messages let the start pass.
+    fn next_queued(&self) -> Option<&Queued> {
+        let is_unstarted = self.version == 0 && self.record.ending.is_none();
+        self.record.queued.iter().find(|queued| !is_unstarted || queued.can_be_first)
+    }
+
+    /// Returns the entry of the queued message that `message` is a copy of.
+    #[must_use]
+    pub fn queued(&self, message: &Message) -> Option<&Queued> {
+        self.position(message).map(|position| &self.record.queued[position])
+    }
+
+    fn position(&self, message: &Message) -> Option<usize> {
+        let name = message.properties().get(keys::MESSAGE_KEY)?.as_str()?;
+        self.record.queued.iter().position(|queued| queued.name == name)
+    }
+
+    /// Returns whether it is the turn of `message`.
+    #[must_use]
+    pub fn place_of(&self, message: &Message) -> Place {
+        match (self.next_queued(), self.queued(message)) {
+            (None, _) => Place::Next,
+            (Some(_), None) => Place::Last,
+            (Some(next), Some(queued)) if next.name == queued.name => Place::Next,
+            (Some(_), Some(_)) => Place::Premature,
+        }
+    }
+
+    /// Queues `message` unless it is already queued, and returns its entry. A copy is sent to `queue` when it becomes
+    /// the next message, or at `due_at`.
     ///
     /// # Errors
-    /// Fails if the message's headers are too large for the outbox.
-    pub fn defer(&mut self, message: &Message, queue: &Destination, limit: Duration) -> sqlx::Result<bool> {
-        // The background task releases the messages that are due, without changing the record.
-        let now = self.now;
-        self.record.deferred.retain(|(due_at, _)| *due_at > now.0);
-        if self.record.deferred.len() >= MAX_DEFERRED_MESSAGES {
-            return Ok(false);
-        }
-        let mut copy = message.clone();
-        copy.properties_mut_unchecked().set_unchecked(WAITED, true.into());
-        // The inbox records the original's key with this transaction, so the copy needs a new one.
-        let (due_at, message_key) = (now.saturating_add(limit), ConnectionId::unique().to_string());
-        let name = keys::bounded(format!("{DEFERRED_PREFIX}{message_key}"));
-        self.hold(name.clone(), due_at, queue, copy, &message_key)?;
-        self.record.deferred.push((due_at.0, name));
-        Ok(true)
-    }
-
-    /// Keeps a copy of a failed message, which an operator can send to `queue`. The copy has the key of the original,
-    /// so only one of them is ever processed.
-    pub(super) fn hold_failed(
+    /// Fails if [`MAX_QUEUED_MESSAGES`] are already queued, or if the message's headers are too large for the outbox.
+    pub fn enqueue(
         &mut self,
         method: &str,
         message: &Message,
         queue: &Destination,
-    ) -> sqlx::Result<()> {
-        let name = failed_row(method, message);
-        if !self.record.failed.contains(&name) && self.record.failed.len() < MAX_FAILED_MESSAGES {
-            let message_key = keys::message_key(message).unwrap_or_default();
-            self.hold(name.clone(), NEVER, queue, message.clone(), &message_key)?;
+        due_at: Option<Timestamp>,
+    ) -> sqlx::Result<&mut Queued> {
+        let position = match self.position(message) {
+            Some(position) => position,
+            None => self.append(method, message, queue)?,
+        };
+        let queued = &mut self.record.queued[position];
+        if let Some(due_at) = due_at {
+            self.changes.push(Change::Reschedule(queued.name.clone(), due_at));
+            self.record.scheduled = Some(queued.name.clone());
+        }
+        Ok(queued)
+    }
+
+    /// Adds a message to the queue, and returns its position.
+    fn append(&mut self, method: &str, message: &Message, queue: &Destination) -> sqlx::Result<usize> {
+        let position = self.record.queued.len();
+        if position >= MAX_QUEUED_MESSAGES {
+            let reason = format!("{MAX_QUEUED_MESSAGES} messages are already waiting");
+            return Err(sqlx::Error::InvalidArgument(reason));
+        }
+        let last = self.record.queued.last().and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
+        let number = last.map_or(0, |last: u64| last.saturating_add(1));
+        // The inbox records the original's key with this transaction, so the copies need a new one.
+        let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
+        self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
+        self.record.queued.push(Queued { name, since: self.now.0, ..Queued::default() });
+        self.stop_resending_timeout(method, message);
+        Ok(position)
+    }
+
+    /// Records that the instance is done with `message`, which may be a timeout or a queued message.
+    pub fn consume(&mut self, method: &str, message: &Message) {
+        if self.awaits_timeout(method, message) {
+            self.cancel_timeout(method);
+        }
+        self.dequeue(message);
+    }
+
+    fn dequeue(&mut self, message: &Message) {
+        if let Some(position) = self.position(message) {
+            self.changes.push(Change::Delete(self.record.queued.remove(position).name));
+        }
+    }
+
+    /// Sends a copy of the next queued message, unless that has been arranged. Every change ends with this call, so a
+    /// queue never stands still. Before the start, the oldest early message returns to be given its deadline.
+    fn send_next(&mut self) {
+        let Some(next) = self.next_queued().or(self.record.queued.first()) else {
+            self.record.scheduled = None;
+            return;
+        };
+        let name = next.name.clone();
+        if self.record.scheduled.as_ref() != Some(&name) {
+            self.changes.push(Change::Send(name.clone()));
+            self.changes.push(Change::Reschedule(name.clone(), self.now.saturating_add(RESEND_INTERVAL)));
+            self.record.scheduled = Some(name);
+        }
+    }
+
+    /// Makes the next queued message return at once.
+    fn stop_waiting(&mut self) {
+        self.record.needs_newer_program = false;
+        self.record.scheduled = None;
+    }
+
+    /// Keeps a copy of a dead letter, which an operator can send to `queue`, and lets the later messages continue. The
+    /// copy has the key of the dead letter, so only one of them is ever processed.
+    ///
+    /// # Errors
+    /// Fails if the message's headers are too large for the outbox.
+    pub fn hold_failed(&mut self, method: &str, message: &Message, queue: &Destination) -> sqlx::Result<()> {
+        self.dequeue(message);
+        self.stop_resending_timeout(method, message);
+        if self.record.failed.len() < MAX_FAILED_MESSAGES {
+            let (name, message_key) = (failed_row(method, message), keys::message_key(message));
+            self.hold(name.clone(), NEVER, method, queue, message.clone(), &message_key.unwrap_or_default())?;
             self.record.failed.push(name);
-            // Sending a failed timeout again would bypass the redelivery policy and fill the dead-letter queue.
-            self.reschedule_failed_timeouts(NEVER);
         }
         Ok(())
     }
 
-    /// Drops the copy of a message that has been processed after all.
+    /// Sending a timeout again once it has arrived would bypass the redelivery policy.
+    fn stop_resending_timeout(&mut self, method: &str, message: &Message) {
+        if self.awaits_timeout(method, message) {
+            self.changes.push(Change::Reschedule(timeout_row(method), NEVER));
+        }
+    }
+
+    /// Drops the copy of a dead letter that has been delivered again.
     pub(super) fn forget_failed(&mut self, method: &str, message: &Message) {
         if self.record.failed.is_empty() {
             return;
@@ -351,67 +440,44 @@ impl Instance {
         self.changes.extend(self.record.failed.extract_if(.., |failed| *failed == name).map(Change::Delete));
     }
 
-    /// Ends every cause of the status `Failing`, and releases the messages that the instance could not process.
+    /// Sends the messages that the instance could not process again.
     pub(super) fn retry(&mut self) {
         self.record.is_damaged = false;
-        if self.version > 0 {
-            self.release_deferred();
+        self.stop_waiting();
+        for name in self.record.failed.drain(..) {
+            self.changes.extend([Change::Send(name.clone()), Change::Delete(name)]);
         }
-        self.reschedule_failed_timeouts(self.now.saturating_add(TIMEOUT_RESEND_INTERVAL));
-        self.changes.extend(self.record.failed.drain(..).map(Change::Release));
-    }
-
-    fn reschedule_failed_timeouts(&mut self, due_at: Timestamp) {
-        for (method, (_, message_key)) in &self.record.timeouts {
-            if self.record.failed.iter().any(|name| name.ends_with(message_key.as_str())) {
-                self.changes.push(Change::Reschedule(timeout_row(method), due_at));
-            }
-        }
-    }
-
-    fn release_deferred(&mut self) {
-        self.record.needs_newer_program = false;
-        self.changes.extend(self.record.deferred.drain(..).map(|(_, name)| Change::Release(name)));
     }
 
     fn hold(
         &mut self,
         name: String,
         due_at: Timestamp,
+        method: &str,
         queue: &Destination,
         mut message: Message,
         message_key: &str,
     ) -> sqlx::Result<()> {
-        // The broker has already acted on these properties. It would delay the copy, or drop it as a duplicate.
-        for property in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON, JOB_ID] {
-            message.properties_mut_unchecked().remove(property);
-        }
-        let original = source(&message);
-        if !original.is_empty() {
-            message.properties_mut_unchecked().set_unchecked(SOURCE, Value::String(original.as_str().into()));
-        }
+        envelope::address(&mut message, &self.key, method);
         let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
         let options = SendOptions { priority: Some(message.headers().priority), ..SendOptions::default() };
         set_send_headers(&mut message, queue, &id, &options, self.now);
+        let group = keys::group_key(&message, Some(&self.sender()));
         let message = send::encode(&mut message, message_key)?;
-        // The relay publishes the rows of a group in order.
-        let group = keys::bounded(format!("{queue} {}", self.key));
-        self.changes.push(Change::Hold {
-            name,
-            due_at,
-            destination: keys::bounded(queue.to_string()),
-            group,
-            message,
-        });
+        let destination = keys::bounded(queue.to_string());
+        self.changes.push(Change::Hold { name, due_at, destination, group, message });
         Ok(())
     }
+}
+
+fn timeout_id(message: &Message) -> Option<&str> {
+    Envelope::of(message)?.timeout_id
 }
 
 fn timeout_row(method: &str) -> String {
     keys::bounded(format!("{TIMEOUT_PREFIX}{method}"))
 }
 
-/// The name ends with the message's key, unless it is too long.
 fn failed_row(method: &str, message: &Message) -> String {
     keys::bounded(format!("failed {method} {}", deduplication_key(message).unwrap_or_default()))
 }

@@ -3,11 +3,12 @@
 //! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
 //! wait for each other instead of failing.
 //!
-//! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, the messages that arrived
-//! before its start or at a program that is too old for its state, and copies of the messages that it failed to process.
-//! Releasing such a message moves its row to the outbox, so it reaches its listener through the broker like any other
-//! message. The row of a timeout is copied instead, and stays until a step has processed it.
+//! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, its queue of early and
+//! failed messages and those behind them, and copies of its dead letters. Such a message is copied to the outbox, so it
+//! reaches its listener through the broker like any other message. Only the next message of the queue is ever sent.
+//! Timeouts and queued messages keep their rows until a step has processed them.
 
+mod envelope;
 mod instance;
 mod operations;
 mod record;
@@ -23,10 +24,11 @@ use sqlx::AnyPool;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::instance::{EARLY_MESSAGE_LIMIT, Instance, MAX_DEFERRED_MESSAGES, has_waited, timeout_key};
+pub use self::envelope::Envelope;
+pub use self::instance::{Instance, MAX_QUEUED_MESSAGES, Place};
 use self::operations::CachedCounts;
 pub use self::operations::{InstanceCount, InstanceSummary};
-pub use self::record::{Event, EventKind, Record, Status};
+pub use self::record::{Event, EventKind, Queued, Record, Status};
 pub use self::step::Step;
 use self::step::Turns;
 use self::tables::{SCHEMA, Tables};
@@ -56,6 +58,8 @@ struct Shared {
     clock: Clock,
     /// The name of each saga of the application, with its number of failing instances at the last measurement.
     failing: Mutex<Vec<(&'static str, u64)>>,
+    /// The sagas whose due messages this process sends.
+    ready: Mutex<Vec<&'static str>>,
     turns: Mutex<Turns>,
     /// Locked while counting, so that concurrent requests do not repeat a slow count.
     counts: tokio::sync::Mutex<CachedCounts>,
@@ -77,8 +81,8 @@ impl SagaStore {
         SCHEMA.migrate(&source).await?;
         let tables = Tables { pool, dialect: source.dialect() };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
-        let (turns, counts) = (Mutex::default(), tokio::sync::Mutex::default());
-        let shared = Arc::new(Shared { source, tables, outbox, clock, failing, turns, counts });
+        let (ready, turns, counts) = Default::default();
+        let shared = Arc::new(Shared { source, tables, outbox, clock, failing, ready, turns, counts });
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
             tokio::join!(
@@ -100,7 +104,14 @@ impl SagaStore {
         self.shared.failing.lock().clone()
     }
 
-    /// Moves a batch of due messages to the outbox. Returns `false` if none was due.
+    /// Selects the sagas whose due messages are sent. At first there are none, because a timeout must not overtake the
+    /// messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer one.
+    pub fn set_ready(&self, select: impl FnOnce() -> Vec<&'static str>) {
+        let mut ready = self.shared.ready.lock();
+        *ready = select();
+    }
+
+    /// Copies a batch of due messages to the outbox. Returns `false` if none was due.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -112,7 +123,8 @@ impl SagaStore {
 impl Shared {
     /// Returns the number of released messages, or `None` if none was due. Another process may be releasing them.
     async fn release_due(&self) -> sqlx::Result<Option<usize>> {
-        let released = self.tables.release_due(self.clock.now()).await?;
+        let ready = self.ready.lock().clone();
+        let released = self.tables.release_due(&ready, self.clock.now()).await?;
         if released.is_some() {
             self.outbox.wake();
         }

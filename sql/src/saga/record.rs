@@ -50,8 +50,12 @@ pub enum EventKind {
     Completed,
     /// The message arrived before the start, and waits for it.
     Early,
-    /// The message was a second start, a cancelled timeout, or arrived after the end.
+    /// The message waits behind earlier messages of the instance.
+    Queued,
+    /// The message was a cancelled timeout, or came too late for a method with `ignore_late`.
     Ignored,
+    /// No method could take the message, so it was dead-lettered.
+    Rejected,
     /// The method failed.
     Failed,
     /// An operator sent the failed messages again.
@@ -69,7 +73,9 @@ impl EventKind {
             Self::Handled => "handled",
             Self::Completed => "completed",
             Self::Early => "early",
+            Self::Queued => "queued",
             Self::Ignored => "ignored",
+            Self::Rejected => "rejected",
             Self::Failed => "failed",
             Self::Retried => "retried",
             Self::Aborted => "aborted",
@@ -94,6 +100,20 @@ pub struct Event {
     pub detail: String,
 }
 
+/// A message that has been acknowledged to the broker, and waits for its turn in `corriere_saga_held`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Queued {
+    /// The name of the row, which is also the message key of its copies. Names sort in the order of arrival.
+    pub name: String,
+    /// The time of arrival, in milliseconds since the Unix epoch.
+    pub since: u64,
+    /// Whether a method can take the message before the instance has started.
+    pub can_be_first: bool,
+    /// The number of failures that count towards the redelivery limit.
+    pub failures: u32,
+}
+
 /// The bookkeeping of one instance.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -102,11 +122,13 @@ pub struct Record {
     pub ending: Option<Status>,
     /// The W3C trace context of the start.
     pub traceparent: Option<String>,
-    /// The due time and the message key of each timeout that is neither processed nor cancelled, by method. A
-    /// timeout message with another key is stale.
+    /// The due time and the id of each timeout that is neither processed nor cancelled, by method. A
+    /// timeout message with another id is stale.
     pub timeouts: BTreeMap<String, (u64, String)>,
-    /// The due time and the row name of each message that waits for the start or for a newer program, oldest first.
-    pub deferred: Vec<(u64, String)>,
+    /// The messages that wait for the start, for another attempt or for an earlier message, oldest first.
+    pub queued: Vec<Queued>,
+    /// The name of the queued message that has been sent to the broker, or that has a time at which it will be.
+    pub scheduled: Option<String>,
     /// The row names of the held copies of failed messages.
     pub failed: Vec<String>,
     /// Whether the record was unreadable and has been rebuilt. No method runs until an operator has retried the

@@ -3,16 +3,15 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use corriere_core::{Destination, Message};
+use corriere_core::Message;
 use futures_util::future::BoxFuture;
 use sqlx::{Any, Transaction};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::timeout;
 
-use super::instance::deduplication_key;
-use super::{EventKind, Instance, RESPONSE_TIMEOUT, SagaStore};
+use super::envelope::{self, deduplication_key};
+use super::{Instance, SagaStore};
 use crate::outbox::inbox::{insert_key, verify_open};
-use crate::outbox::{Inbox, InboxError, InboxTransaction, keys, send};
+use crate::outbox::{Driver, Inbox, InboxError, InboxTransaction, Outbox, keys, send};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -23,12 +22,15 @@ pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 pub struct Step {
     transaction: Arc<Mutex<Transaction<'static, Any>>>,
     turn: OwnedMutexGuard<()>,
+    outbox: Arc<Outbox>,
     listener: String,
     inbox_key: String,
     /// The locked instance.
     pub instance: Instance,
     /// Whether the application has used the transaction, and may have ignored an error that aborted it.
     pub is_shared: bool,
+    /// Whether the message can return with the same key, and must not be skipped as a duplicate then.
+    pub can_return: bool,
 }
 
 impl SagaStore {
@@ -53,47 +55,18 @@ impl SagaStore {
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
-        Ok((Step { transaction, turn, listener, inbox_key, instance, is_shared: false }, inbox))
-    }
-
-    /// Records that `method` has failed on `message`, after its step was rolled back. If `queue` is given, the
-    /// instance is failing until the message is processed, and an operator can send the message there again.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
-    pub async fn record_failure(
-        &self,
-        [saga, method, key]: [&str; 3],
-        message: &Message,
-        queue: Option<&Destination>,
-        error: &str,
-    ) -> sqlx::Result<()> {
-        let record = async {
-            let _turn = self.wait_for_turn(saga, key).await;
-            let mut transaction = self.shared.tables.begin().await?;
-            let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
-            let message_key = deduplication_key(message).unwrap_or_default();
-            // A duplicate may have succeeded since the rollback, or only the answer to the commit may have been lost.
-            // The inbox then skips the redelivery, so nothing would end the failure.
-            let (listener, inbox_key) = inbox_row(saga, method, &message_key);
-            let select = "SELECT processed_at FROM corriere_inbox WHERE listener = ? AND message_key = ?";
-            let select = sqlx::query(self.shared.tables.dialect.sql(select)).bind(listener).bind(inbox_key);
-            if select.fetch_optional(&mut *transaction).await?.is_some() {
-                return transaction.rollback().await;
-            }
-            if let Some(queue) = queue {
-                instance.hold_failed(method, message, queue)?;
-            } else {
-                instance.forget_failed(method, message);
-                // A discarded timeout must not be sent again.
-                instance.take_timeout(method, message);
-            }
-            instance.log(method, EventKind::Failed, error);
-            instance.save(&mut transaction).await?;
-            transaction.commit().await
+        let outbox = Arc::clone(&self.shared.outbox);
+        let step = Step {
+            transaction,
+            turn,
+            outbox,
+            listener,
+            inbox_key,
+            instance,
+            is_shared: false,
+            can_return: false,
         };
-        // A task that the method has spawned may still hold the step's transaction, and with it the lock.
-        timeout(RESPONSE_TIMEOUT, record).await.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())))
+        Ok((step, inbox))
     }
 
     /// Waits until no other step of this process uses the instance. Waiting for the row's lock instead would take a
@@ -119,18 +92,27 @@ fn inbox_row(saga: &str, method: &str, message_key: &str) -> (String, String) {
 
 impl InboxTransaction for Step {
     fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
-        let Self { transaction, turn, listener, inbox_key, instance, is_shared } = *self;
+        let Self { transaction, turn, outbox, listener, inbox_key, instance, is_shared, can_return } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
             if is_shared {
                 verify_open::<Any>(&mut transaction, &listener, &inbox_key).await?;
             }
-            instance.save(&mut transaction).await?;
-            for message in sends {
-                send::insert::<Any>(&mut transaction, Arc::unwrap_or_clone(message)).await?;
+            if can_return {
+                let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
+                Any::execute(&mut transaction, delete, &[&listener, &inbox_key], None).await?;
             }
+            for message in sends {
+                let mut message = Arc::unwrap_or_clone(message);
+                envelope::strip(&mut message);
+                send::insert::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
+            }
+            let has_sent = instance.save(&mut transaction).await?;
             transaction.commit().await?;
             drop(turn);
+            if has_sent {
+                outbox.wake();
+            }
             Ok(())
         })
     }

@@ -31,9 +31,9 @@ pub(super) const SCHEMA: Schema = Schema {
 pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
 /// The start of the row name of a timeout. The name of its method follows.
 pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
-/// The shortest time after which a timeout that no step has processed is sent again, because the broker may have lost it.
-pub(super) const TIMEOUT_RESEND_INTERVAL: Duration = Duration::from_secs(600);
-const MAX_TIMEOUT_RESEND_INTERVAL: Duration = Duration::from_hours(24);
+/// The shortest time after which a message that no step has processed is sent again, because the broker may have lost it.
+pub(super) const RESEND_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_RESEND_INTERVAL: Duration = Duration::from_hours(24);
 const MAX_RELEASED_ROWS: usize = 100;
 const MAX_PURGED_ROWS: usize = 100_000;
 
@@ -57,13 +57,23 @@ impl Tables {
         begin(&self.pool, statement).await
     }
 
-    /// Writes a batch of due messages to the outbox. Returns their number, or `None` if none is due.
-    pub(super) async fn release_due(&self, now: Timestamp) -> sqlx::Result<Option<usize>> {
+    /// Copies a batch of the due messages of `sagas` to the outbox. Returns their number, or `None` if none is due.
+    pub(super) async fn release_due(&self, sagas: &[&str], now: Timestamp) -> sqlx::Result<Option<usize>> {
+        if sagas.is_empty() {
+            return Ok(None);
+        }
+        // With a plain `IN`, the database could choose the primary key, and read every timeout that is not due.
         let select = format!(
-            "SELECT saga, instance_key, name FROM corriere_saga_held WHERE due_at <= ? \
-             ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}"
+            "SELECT saga, instance_key, name FROM corriere_saga_held \
+             WHERE due_at <= ? AND CASE WHEN saga IN ({}) THEN 1 ELSE 0 END > 0 \
+             ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}",
+            vec!["?"; sagas.len()].join(", ")
         );
-        let due = sqlx::query(self.dialect.sql(&select)).bind(column(now)).fetch_all(&self.pool).await?;
+        let mut select = sqlx::query(self.dialect.sql(&select)).bind(column(now));
+        for &saga in sagas {
+            select = select.bind(saga);
+        }
+        let due = select.fetch_all(&self.pool).await?;
         if due.is_empty() {
             return Ok(None);
         }
@@ -80,14 +90,10 @@ impl Tables {
                 continue;
             }
             let held = [saga.as_str(), key.as_str(), name.as_str()];
-            if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
-                // The step that processes the timeout deletes the row. All copies have one key, so it fires once.
-                copy_to_outbox(&mut transaction, held).await?;
-                let interval = resend_interval(&mut transaction, &saga, &key, method, now).await?;
-                reschedule(&mut transaction, held, now.saturating_add(interval)).await?;
-            } else {
-                release(&mut transaction, held).await?;
-            }
+            // The step that processes the message deletes the row. All copies have one key, so it is processed once.
+            copy_to_outbox(&mut transaction, held).await?;
+            let interval = resend_interval(&mut transaction, held, now).await?;
+            reschedule(&mut transaction, held, now.saturating_add(interval)).await?;
             released += 1;
         }
         transaction.commit().await?;
@@ -124,13 +130,11 @@ impl Tables {
     }
 }
 
-/// Returns the time until the timeout of `method` is sent again, which is as long as it has been overdue. At a fixed
+/// Returns the time until a held message is sent again, which is as long as it has been overdue. At a fixed
 /// interval, its copies would flood the outbox while the broker is down, or the queue while the listener is stopped.
 async fn resend_interval(
     connection: &mut AnyConnection,
-    saga: &str,
-    key: &str,
-    method: &str,
+    [saga, key, name]: [&str; 3],
     now: Timestamp,
 ) -> sqlx::Result<Duration> {
     let select = "SELECT record FROM corriere_saga WHERE saga = ? AND instance_key = ?";
@@ -139,18 +143,16 @@ async fn resend_interval(
     // A corrupt record must not hold up the timeouts of other instances.
     let json = row.and_then(|row| blob(&row, 0).ok()).unwrap_or_default();
     let record = serde_json::from_slice::<Record>(&json).unwrap_or_default();
-    let due_at = record.timeouts.get(method).map_or(now.0, |(due_at, _)| *due_at);
-    let overdue = Duration::from_millis(now.0.saturating_sub(due_at));
-    Ok(overdue.clamp(TIMEOUT_RESEND_INTERVAL, MAX_TIMEOUT_RESEND_INTERVAL))
+    let due_at = match name.strip_prefix(TIMEOUT_PREFIX) {
+        Some(method) => record.timeouts.get(method).map(|(due_at, _)| *due_at),
+        None => record.queued.iter().find(|queued| queued.name == name).map(|queued| queued.since),
+    };
+    let overdue = Duration::from_millis(now.0.saturating_sub(due_at.unwrap_or(now.0)));
+    Ok(overdue.clamp(RESEND_INTERVAL, MAX_RESEND_INTERVAL))
 }
 
-/// Moves a held message to the outbox. `row` is its primary key.
-pub(super) async fn release(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
-    copy_to_outbox(connection, row).await?;
-    Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &row, None).await.map(drop)
-}
-
-async fn copy_to_outbox(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
+/// Copies a held message to the outbox. `row` is its primary key.
+pub(super) async fn copy_to_outbox(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
     let copy = format!(
         "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
          SELECT {{now}}, name, destination, message_group, message FROM {HELD_ROW}"

@@ -1,13 +1,16 @@
 //! Translates store operations into row changes. This module does no I/O.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
-use corriere_store::{Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError, StoreOperation, StoreTransaction, StoredId, group_key, send_id};
+use corriere_store::{
+    Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError,
+    StoreOperation, StoreTransaction, StoredId, group_key, send_id,
+};
 
 use super::body;
 use super::changes::{Change, ChangeBuffer};

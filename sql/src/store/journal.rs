@@ -3,19 +3,22 @@
 //! The log is an ordinary [`JournalStore`] with a single queue. Each message in that queue is a record of encoded
 //! row changes, and is removed once the database has those changes. The queue's name identifies the journal.
 
+use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
-use std::collections::{VecDeque};
 
 use bytes::Bytes;
-use corriere_store::fs::Disk;
 use corriere_core::message::Body;
 use corriere_core::{Destination, Message};
+use corriere_journal::{AttemptsFile, JournalOptions, JournalStore};
+use corriere_store::fs::Disk;
+use corriere_store::{
+    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, StoreError,
+    StoreOperation, StoredId, WriteBatch,
+};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use corriere_journal::{AttemptsFile, JournalOptions, JournalStore};
-use corriere_store::{Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, StoreError, StoreOperation, StoredId, WriteBatch};
 
 use super::error::{Result, SqlStoreError};
 

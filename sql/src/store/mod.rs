@@ -24,10 +24,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use corriere_store::{
+    AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore,
+    Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use corriere_store::{AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch};
 
 pub use self::error::SqlStoreError;
 pub use self::options::SqlStoreOptions;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use corriere_journal::{JournalOptions};
+use corriere_journal::JournalOptions;
 
 use super::error::{Result, SqlStoreError};
 use crate::data_source::DataSource;

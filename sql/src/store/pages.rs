@@ -2,12 +2,12 @@
 //!
 //! The counts change in the same revision as the messages, so they are exact after a crash.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::ops::RangeInclusive;
-use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use corriere_store::{DeliveryState};
+use corriere_store::DeliveryState;
 
 use super::changes::{Change, ChangeBuffer};
 use super::records::Entry;

@@ -7,16 +7,19 @@
 //! The database and the journal each have at most one write in flight. Each write contains all revisions
 //! since the previous write (group commit).
 
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::mem::{replace, take};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::collections::{BTreeMap, VecDeque};
 
+use corriere_store::{
+    Completion, LoadCallback, ScanCallback, ScanRange, StoreError, StoreEvent, StoreWatcher, StoredId,
+    WriteBatch,
+};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
-use corriere_store::{Completion, LoadCallback, ScanCallback, ScanRange, StoreError, StoreEvent, StoreWatcher, StoredId, WriteBatch};
 
 use super::changes::{Change, Changes};
 use super::error::{Result, SqlStoreError};

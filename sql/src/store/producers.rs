@@ -1,7 +1,7 @@
 //! Tracks the stored sequence numbers of each recently active producer, so that the broker can detect resends.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_store::{RecentProducers, Sequences};
 

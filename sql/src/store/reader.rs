@@ -4,9 +4,9 @@
 //! database second, so it cannot miss a change that is committed while the read is in progress.
 
 use std::collections::btree_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use corriere_core::Message;

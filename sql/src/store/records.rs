@@ -6,8 +6,11 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
+use corriere_store::{
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, RecoveredMessage,
+    RemoveReason, StoredId, SubscriptionName,
+};
 use serde::{Deserialize, Serialize};
-use corriere_store::{Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, RecoveredMessage, RemoveReason, StoredId, SubscriptionName};
 
 use super::tables::Row;
 

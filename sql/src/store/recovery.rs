@@ -1,10 +1,13 @@
 //! Rebuilds the store's state at startup.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
 use corriere_core::{MessageId, Timestamp};
-use corriere_store::{DeliveryState, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, StoreTransaction, StoredId};
+use corriere_store::{
+    DeliveryState, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
+    RecoveredSubscription, StoreTransaction, StoredId,
+};
 
 use super::changes::Change;
 use super::error::Result;

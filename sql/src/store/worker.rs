@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::panic::catch_panic_sync;
+use corriere_store::{Recovered, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use corriere_store::{Recovered, StoreError};
 
 use super::error::{Result, SqlStoreError};
 use super::journal::Journal;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_store::MemoryStore;
 use tokio::time::timeout;
-use corriere_store::{MemoryStore};
 
 use crate::{application, startup_errors};
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, Session, Timestamp};
-use corriere_store::fs::{CrashMode, SimFileSystem};
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, FullPolicy};
 use corriere_core::DestinationPattern;
-use corriere_tests::client_helpers::{eventually, next, queue, send_text, text};
 use corriere_journal::{JournalOptions, JournalStore};
+use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_tests::client_helpers::{eventually, next, queue, send_text, text};
 
 struct Fixture {
     files: SimFileSystem,

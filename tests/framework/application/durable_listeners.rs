@@ -23,10 +23,10 @@ async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp
 
     let (template, registry) = (app.application().template().unwrap(), app.application().listener_registry());
     let ids: Vec<_> = forward::DEFS.into_iter().map(|listener| listener.id).collect();
-    for (price, stopped) in ids.into_iter().enumerate() {
+    for (price, stopped) in ids.iter().copied().enumerate() {
         registry.stop(stopped).await.unwrap();
         template.convert_and_send_to("topic://prices", &price).await.unwrap();
-        for running in ids.into_iter().filter(|id| *id != stopped) {
+        for running in ids.iter().copied().filter(|id| *id != stopped) {
             assert_eq!(app.take_one::<usize>(running).await, price);
         }
         app.is_empty(stopped);

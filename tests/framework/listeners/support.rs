@@ -14,10 +14,10 @@ use corriere::listener::{Concurrency, ListenerDef};
 use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
+use corriere_store::MemoryStore;
 use corriere_templates::{JsonConverter, MessageConverter};
 use corriere_tests::client_helpers::receive_available;
 use tokio::sync::{Semaphore, watch};
-use corriere_store::{MemoryStore};
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::{queue, wait_until, with_timeout};

@@ -119,3 +119,15 @@ pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(
     assert_eq!(fixture.effects().await, [0]);
     fixture.app.stop().await;
 }
+
+#[corriere::test]
+async fn handler_forwards_its_own_message_with_a_delay(app: TestApp) {
+    async fn forward(message: Message, _: Inbox, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
+        template.to("out").delay(secs(60)).send(&message).await.map(drop)
+    }
+    let listener = ListenerDef::new("forward", forward).queue("in");
+    let app = app.config("data_sources.db.url = 'sqlite:unused'").listeners(listener).start().await;
+    app.send("in", &7).await;
+    app.idle().await.advance(secs(60));
+    assert_eq!(app.take_one::<i64>("out").await, 7);
+}

@@ -4,6 +4,7 @@
 mod crashes;
 mod inbox;
 mod relay;
+mod subscriptions;
 mod support;
 mod test_kit;
 

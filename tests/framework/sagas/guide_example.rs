@@ -11,9 +11,15 @@ struct Payment {
     order_id: u64,
 }
 
-const ORDERS: Queue<Order> = Queue::new("orders");
+/// Everything that can happen to an order.
+#[derive(Serialize, Deserialize)]
+enum Event {
+    Placed(Order),
+    Paid(Payment),
+}
+
+const EVENTS: Queue<Event> = Queue::new("checkout");
 const CHARGES: Queue<Order> = Queue::new("charges");
-const PAYMENTS: Queue<Payment> = Queue::new("payments");
 const SHIPMENTS: Queue<Order> = Queue::new("shipments");
 const REFUNDS: Queue<Payment> = Queue::new("refunds");
 const DAY: u64 = 24 * 60 * 60;
@@ -25,16 +31,16 @@ enum Checkout {
     Cancelled,
 }
 
-#[corriere::saga(key = order_id)]
+#[corriere::saga(queue = EVENTS, key = order_id)]
 impl Checkout {
-    #[start(queue = ORDERS)]
+    #[start(Event::Placed)]
     async fn placed(order: Order, saga: &mut Saga<Self>) -> Self {
         saga.send(CHARGES, &order);
         saga.timeout(Self::OVERDUE, secs(30 * DAY));
         Self::Paying(order)
     }
 
-    #[on(queue = PAYMENTS, after_completion)]
+    #[on(Event::Paid, after_completion)]
     async fn paid(&mut self, payment: Payment, saga: &mut Saga<Self>) {
         if let Self::Paying(order) = self {
             saga.send(SHIPMENTS, order);
@@ -53,18 +59,22 @@ impl Checkout {
 }
 
 #[corriere::test]
-async fn late_payment_is_refunded(app: TestApp) {
+async fn payment_counts_only_if_it_is_on_time(app: TestApp) {
     let app = app.listeners(Checkout::DEFS).start().await;
+    for order_id in [7, 8] {
+        app.send(EVENTS, &Event::Placed(Order { order_id, cents: 1_250 })).await;
+        assert_eq!(app.take_one(CHARGES).await.order_id, order_id);
+    }
 
-    app.send(ORDERS, &Order { order_id: 7, cents: 1_250 }).await;
-    assert_eq!(app.take_one(CHARGES).await.cents, 1_250);
-    assert!(matches!(app.saga_state(7).await, Some(Checkout::Paying(_))));
+    // Order 7 is paid while the service is down, and the service returns after the deadline.
+    let app = app.stop().await;
+    app.send(EVENTS, &Event::Paid(Payment { order_id: 7 })).await;
+    app.advance(secs(31 * DAY));
+    let app = app.start().await;
+    assert_eq!(app.take_one(SHIPMENTS).await.order_id, 7);
+    assert!(matches!(app.saga_state(8).await, Some(Checkout::Cancelled)));
 
-    app.advance(secs(30 * DAY));
-    assert!(matches!(app.saga_state(7).await, Some(Checkout::Cancelled)));
-    assert!(app.is_saga_completed::<Checkout>(7).await);
-
-    app.send(PAYMENTS, &Payment { order_id: 7 }).await;
-    assert_eq!(app.take_one(REFUNDS).await.order_id, 7);
+    app.send(EVENTS, &Event::Paid(Payment { order_id: 8 })).await;
+    assert_eq!(app.take_one(REFUNDS).await.order_id, 8);
     app.idle().await.is_empty(SHIPMENTS);
 }

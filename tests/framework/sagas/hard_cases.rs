@@ -1,14 +1,17 @@
 //! Messages that are concurrent, early, late, repeated or invalid, and methods that fail.
 
+use std::sync::Arc;
+
+use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere::testing::RunningTestApp;
-use corriere_core::{Destination, Message};
-use corriere_sql::saga::{MAX_DEFERRED_MESSAGES, SagaStore};
+use corriere_sql::saga::{MAX_QUEUED_MESSAGES, SagaStore};
 use corriere_tests::broker_helpers::vm_factory;
 use corriere_tests::client_helpers::{or_timeout, run_other_tasks};
 use futures_util::future::join_all;
 use sqlx::{AnyPool, Executor};
+use tokio::sync::Barrier;
 
 use super::tally::{
     ALARMS, Action, BONUSES, ENTRIES, Entry, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry,
@@ -201,19 +204,34 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
 }
 
-pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url: &str) {
-    let app = start(url).await;
-    app.send(OPENINGS, &entry("a", 1)).await;
-    let duplicate = app.idle().await.template().to(ENTRIES).property(MESSAGE_KEY, "once");
-    duplicate.convert_and_send(&entry("a", 10)).await.unwrap();
-    assert_eq!(app.saga_state("a").await, Some(Tally::Open(11)));
+/// Holds up the first failure between its rollback and its record, until the test has passed the barrier twice.
+struct SlowErrorHandler(Arc<Barrier>);
 
-    let (mut failed, queue) = (Message::text(""), Destination::queue("entries").unwrap());
-    failed.set_property(MESSAGE_KEY, "once").unwrap();
-    failed.headers_mut().destination = Some(queue.clone());
-    let store = app.bean::<Bean<SagaStore>>("db");
-    store.record_failure(["tally", "added", "a"], &failed, Some(&queue), "too late").await.unwrap();
-    assert_eq!(count(&app, "corriere_saga WHERE status = 'running'").await, 1);
+#[async_trait]
+impl ErrorHandler for SlowErrorHandler {
+    async fn on_error(&self, error: &ListenerError, _: &Invocation) -> Disposition {
+        self.0.wait().await;
+        self.0.wait().await;
+        error.disposition()
+    }
+}
+
+pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url: &str) {
+    let barrier = Arc::new(Barrier::new(2));
+    let shared = Arc::clone(&barrier);
+    let app =
+        test_app(url).customize(move |builder| builder.error_handler(SlowErrorHandler(Arc::clone(&shared))));
+    let app = app.listeners(Tally::DEFS).set("data_sources.db.outbox_lease", LONG_LEASE).start().await;
+    app.send(OPENINGS, &entry("a", 1)).await;
+    assert_eq!(app.take_one(TOTALS).await, 1);
+
+    let with_key = || app.template().to(ENTRIES).property(MESSAGE_KEY, "once");
+    with_key().convert_and_send(&action("a", Action::Panic)).await.unwrap();
+    or_timeout(barrier.wait()).await;
+    with_key().convert_and_send(&entry("a", 10)).await.unwrap();
+    assert_eq!(app.take_one(TOTALS).await, 11);
+    barrier.wait().await;
+    assert_eq!(count(app.idle().await, "corriere_saga WHERE status = 'running'").await, 1);
 }
 
 pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
@@ -378,14 +396,14 @@ pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &s
 pub(super) async fn early_message_beyond_the_limit_is_dead_lettered(url: &str) {
     let app = start(url).await;
     app.send(ENTRIES, &entry("a", 1)).await;
-    let record = serde_json::json!({ "deferred": vec![(u64::MAX, "row"); MAX_DEFERRED_MESSAGES - 1] });
+    let record = serde_json::json!({ "queued": vec![serde_json::json!({}); MAX_QUEUED_MESSAGES - 1] });
     execute(&app, &format!("UPDATE corriere_saga SET record = '{record}'")).await;
     for _ in 0..2 {
         app.send(ENTRIES, &entry("a", 1)).await;
     }
     let dead_letters = app.idle().await.dead_letters(ENTRIES).await;
     assert_eq!(dead_letters.len(), 1);
-    assert!(format!("{dead_letters:?}").contains("1000 messages are already waiting"), "{dead_letters:?}");
+    assert!(format!("{dead_letters:?}").contains("10000 messages are already waiting"), "{dead_letters:?}");
     assert_eq!(count(&app, "corriere_saga_held").await, 2);
 }
 

@@ -3,9 +3,12 @@
 mod guide_example;
 mod hard_cases;
 mod middleware;
+mod one_queue;
 mod operations;
+mod outages;
 mod remote_broker;
 mod tally;
+mod trip;
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
@@ -68,6 +71,14 @@ on_each_database! {
     hard_cases::early_message_beyond_the_limit_is_dead_lettered,
     hard_cases::wildcard_method_receives_the_copy_from_each_destination,
     hard_cases::any_key_works_except_an_empty_or_missing_one,
+    one_queue::early_messages_are_applied_in_order_before_later_ones,
+    one_queue::each_early_message_waits_for_its_own_hour,
+    one_queue::failing_message_holds_back_only_its_own_instance,
+    one_queue::failing_start_is_retried_before_the_early_messages,
+    one_queue::sends_keep_their_order_after_a_rejection,
+    one_queue::request_is_answered_at_every_stage,
+    one_queue::late_message_is_dead_lettered_unless_it_is_ignored_or_starts_again,
+    one_queue::timeout_has_its_payload_and_headers_and_waits_for_earlier_messages,
     operations::operator_finds_retries_and_aborts_instances,
     operations::ended_instances_are_deleted_after_the_retention,
     operations::only_large_counts_are_reused,
@@ -90,4 +101,3 @@ async fn saga_scenarios_pass_on_mariadb() {
 fn guide_contains_the_example_file() {
     assert!(include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs")));
 }
-mod trip;

@@ -52,7 +52,7 @@ pub(super) enum Tally {
 
 #[corriere::saga(key = id)]
 impl Tally {
-    #[start(queue = OPENINGS, concurrency = "4-4")]
+    #[start(queue = OPENINGS, concurrency = "4-4", ignore_late)]
     async fn opened(entry: Entry, saga: &mut Saga<Self>, fault: Bean<Fault>) -> Result<Self, ListenerError> {
         if fault.0.load(Ordering::SeqCst) {
             return Err(ListenerError::dead_letter("the start is faulty"));
@@ -62,7 +62,7 @@ impl Tally {
         Ok(tally)
     }
 
-    #[on(queue = ENTRIES, concurrency = "4-4", redelivery(maximum_redeliveries = 1))]
+    #[on(queue = ENTRIES, concurrency = "4-4", redelivery(maximum_redeliveries = 1), ignore_late)]
     async fn added(
         &mut self,
         entry: Entry,
@@ -85,8 +85,7 @@ impl Tally {
 
     #[timeout]
     async fn alarm(&mut self, saga: &mut Saga<Self>) {
-        let key = saga.key().to_owned();
-        saga.send(ALARMS, &key);
+        saga.send(ALARMS, &saga.key());
     }
 
     fn apply(&mut self, entry: &Entry, saga: &mut Saga<Self>) {

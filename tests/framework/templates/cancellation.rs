@@ -1,14 +1,14 @@
 //! Tests for cancellation safety. Dropping a template future must not lose a message or increment its
 //! delivery count.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_core::client::with_session;
 use corriere_core::{AcknowledgeMode, Error};
+use corriere_store::FakeStore;
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
-use corriere_store::{FakeStore};
 
 use crate::templates::support::{Fixture, or_timeout, wait_until};
 

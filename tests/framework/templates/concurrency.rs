@@ -1,13 +1,13 @@
 //! Tests of concurrent sends, the session pool limit and reconnection.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_broker::Broker;
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Error};
-use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_store::{FakeStore, MemoryStore};
+use corriere_templates::{JmsTemplate, TemplateError};
 
 use crate::templates::support::{Fixture, broker_config, or_timeout, wait_until};
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_core::{AcknowledgeMode, Clock, Message, with_session};
+use corriere_store::{FakeStore, MemoryStore};
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::client_helpers::queue;
 use futures_util::FutureExt;
-use corriere_store::{FakeStore, MemoryStore};
 
 use crate::templates::support::*;
 

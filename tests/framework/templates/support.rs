@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use corriere_broker::DestinationStats;
 use corriere_core::ConnectionFactory;
+use corriere_store::{MemoryStore, MessageStore};
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout};
 use corriere_tests::client_helpers::queue;
-use corriere_store::{MemoryStore, MessageStore};
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::{or_timeout, run_other_tasks, wait_until};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Timestamp};
 use corriere_net::{BrokerContext, Listener, Network, Protocols};
+use corriere_store::MemoryStore;
 use corriere_tests::broker_helpers::start_unique_broker;
 use corriere_tests::client_helpers::{queue, wait_until};
-use corriere_store::{MemoryStore};
 
 pub(crate) struct Server {
     pub(crate) broker: Broker,

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_store::fs::Disk;
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_net::driver::Limits;
 use corriere_openwire::Structure;
 use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
+use corriere_store::fs::Disk;
 use tokio::io::AsyncWriteExt;
-use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::openwire::client_extensions::corriere_client;
 use crate::openwire::peer::{Peer, class_and_message, queue, topic};

@@ -1,7 +1,7 @@
 //! Checks that, after each input, the broker's state machine emits the effects that the reference model
 //! expects.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
 use corriere_core::{Destination, Message, Timestamp};

@@ -31,8 +31,8 @@ mod store_completions;
 mod temporaries;
 mod transactions;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
-use std::collections::{BTreeSet};
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};

@@ -1,7 +1,7 @@
 //! The model's representation of connections and their resources.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_core::provider::Credit;

@@ -1,11 +1,15 @@
 //! A model of the message store. Its state is built by applying each successful batch in order.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::{Addressee, Attempt, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName, readdress};
+use corriere_store::{
+    Addressee, Attempt, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient,
+    Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation,
+    StoreTransaction, StoredId, SubscriptionName, readdress,
+};
 
 use super::{CheckResult, Model, violation};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use corriere_store::fs::{Disk, FileSystem};
+use corriere_journal::JournalStore;
 use corriere_journal::backup::restore;
-use corriere_journal::{JournalStore};
+use corriere_store::fs::{Disk, FileSystem};
 
 use crate::conformance::contents::{assert_contents, write_history};
 use crate::conformance::harness::{Backend, assert_fails};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere_store::fs::Disk;
+use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, Member, Node, Options, ReplicatedStore};
+use corriere_store::fs::Disk;
 use corriere_tests::free_port;
 use futures_util::future::select_all;
-use corriere_journal::{JournalOptions};
 
 use crate::conformance::harness::{DEADLINE, RUNTIME, wait_until};
 

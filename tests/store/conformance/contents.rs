@@ -4,10 +4,13 @@
 
 use std::sync::Arc;
 
-use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_core::message::{MapBody, StreamBody};
 use corriere_core::{Body, ConnectionId, Destination, Message, Timestamp, Value};
-use corriere_store::{Addressee, Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, LifetimeStats, OpenedStore, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId, readdress};
+use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
+use corriere_store::{
+    Addressee, Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, LifetimeStats, OpenedStore,
+    Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId, readdress,
+};
 
 use crate::conformance::harness::Store;
 use crate::conformance::operations::*;

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
-use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_core::{Message, MessageId, Timestamp};
-use corriere_store::{Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation, StoredId, readdress, send_id};
+use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
+use corriere_store::{
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation,
+    StoredId, readdress, send_id,
+};
 
 use crate::conformance::harness::{Backend, wait_until};
 use crate::conformance::operations::*;

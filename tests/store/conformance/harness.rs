@@ -3,15 +3,18 @@
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::Disk;
 use corriere_core::Message;
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_sql::DataSource;
 use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_store::fs::Disk;
+use corriere_store::{
+    Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient,
+    Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
+};
 use sqlx::{AnyConnection, Connection, Executor, Row};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
-use corriere_store::{Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient, Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId};
-use corriere_journal::{JournalOptions, JournalStore};
 
 use crate::conformance::cluster::Cluster;
 

@@ -2,8 +2,10 @@
 //! and compares the results.
 
 use corriere_core::{Destination, Timestamp};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
+};
 use corriere_tests::random::{Random, env_u64};
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId};
 
 use crate::conformance::harness::{Backend, wait_until};
 use crate::conformance::operations::*;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
-use corriere_store::{Addressee, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    Addressee, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+};
 
 pub(crate) fn orders() -> Destination {
     Destination::queue("orders").unwrap()

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere_store::StoreOperation::{self, Commit};
 use corriere_core::{Message, MessageId};
+use corriere_store::StoreOperation::{self, Commit};
+use corriere_store::{DeliveryState, StoredId};
 use corriere_tests::databases::Database;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use corriere_store::{DeliveryState, StoredId};
 
 use crate::conformance::harness::{Backend, RUNTIME, Store, assert_fails};
 use crate::conformance::operations::*;

@@ -2,24 +2,24 @@
 //!
 //! `CONFIG_DOCS=overwrite cargo test --workspace --test store upgrades::` rewrites the fixtures of [`GENERATION`].
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
-use std::collections::{BTreeMap};
 
-use corriere_store::fs::{Disk, FileSystem};
-use corriere_journal::backup::restore;
 use corriere_core::{Destination, Message};
+use corriere_journal::backup::restore;
+use corriere_journal::{JournalOptions, JournalStore, inspect};
 use corriere_replication::{ClusterClient, Member, Node, Options};
+use corriere_store::fs::{Disk, FileSystem};
+use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 use corriere_tests::free_port;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
-use corriere_journal::{JournalOptions, JournalStore, inspect};
-use corriere_store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 
 use crate::conformance::broker_state::{assert_state, write_state};
 use crate::conformance::contents::{ROUNDS, assert_contents, dispatch, round, write_history};

@@ -2,14 +2,17 @@
 //!
 //! Unlike `corriere_store::FakeStore`, it simulates a disk that crashes and recovers.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::collections::{BTreeMap};
 
-use corriere_store::fs::{CrashMode, Fault};
 use corriere_core::Message;
+use corriere_store::fs::{CrashMode, Fault};
+use corriere_store::{
+    Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
+    ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+};
 use corriere_tests::model::appended_copies;
 use corriere_tests::random::Random;
-use corriere_store::{Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch};
 
 use crate::crash::disk::{Disk, SteppedStore};
 use crate::crash::store_model::StoreModel;

@@ -3,9 +3,9 @@
 mod completion;
 mod durable;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{VecDeque};
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
@@ -18,8 +18,8 @@ use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
     Selector, SessionId, SubscriptionId, TransactionId, Value,
 };
-use corriere_tests::random::Random;
 use corriere_store::{Recovered, readdress};
+use corriere_tests::random::Random;
 
 use crate::crash::harness::Harness;
 use crate::crash::history::{FailureKind, TransactionMode};

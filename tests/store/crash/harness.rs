@@ -6,17 +6,20 @@
 
 mod restart;
 
-use std::sync::{Arc, Mutex, PoisonError};
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::BrokerConfig;
-use corriere_store::fs::CrashMode;
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId, SlotUpdate,
 };
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
-use corriere_store::{Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation, StoredId, WriteBatch};
+use corriere_store::fs::CrashMode;
+use corriere_store::{
+    Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation,
+    StoredId, WriteBatch,
+};
 
 use crate::crash::clients::Clients;
 use crate::crash::coverage::Coverage;

@@ -10,16 +10,16 @@
 mod broker;
 mod ledger;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_store::fs::CrashMode;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
+use corriere_store::fs::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use self::broker::SteppedBroker;

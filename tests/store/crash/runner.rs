@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use corriere_store::fs::CrashMode;
 use corriere_broker::{BrokerConfig, ForwardRule};
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
+use corriere_store::fs::CrashMode;
 use corriere_tests::random::Random;
 
 use crate::crash::clients::MessageSpec;

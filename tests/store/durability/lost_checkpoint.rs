@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corriere_journal::inspect::repair;
 use corriere_core::AcknowledgeMode::{Auto, Client};
-use corriere_journal::{OpenError};
+use corriere_journal::OpenError;
+use corriere_journal::inspect::repair;
 
 use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
-use corriere_store::{MemoryStore};
+use corriere_store::MemoryStore;
 
 use crate::durability::support::*;
 

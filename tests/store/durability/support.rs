@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use corriere_store::fs::{CrashMode, Disk, FileSystem, OpenMode, SimFileSystem};
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::{AcknowledgeMode, Clock, Destination, Message, Session, Timestamp};
+use corriere_journal::{JournalOptions, JournalStore, OpenError};
+use corriere_store::fs::{CrashMode, Disk, FileSystem, OpenMode, SimFileSystem};
 use corriere_tests::random::env_u64;
 use tempfile::TempDir;
-use corriere_journal::{JournalOptions, JournalStore, OpenError};
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::*;

@@ -19,8 +19,16 @@ impl Order {
     #[on(queue = "a")]
     fn not_async(&mut self, _id: u64) {}
 
-    #[on]
-    async fn without_destination(&mut self, _id: u64) {}
+    #[on(concurrency = "2")]
+    async fn settings_without_destination(&mut self, _id: u64) {}
+
+    #[on(queue = "a")]
+    async fn returns_state(&mut self, _id: u64) -> Self {
+        Self
+    }
+
+    #[missing(queue = "a")]
+    async fn missing_with_self(&mut self, _id: u64) {}
 
     #[on(queue = "a")]
     #[timeout]
@@ -52,6 +60,21 @@ impl Order {
     async fn without_payload() -> Self {
         Self
     }
+}
+
+#[corriere::saga(key = id)]
+impl Order {
+    #[on]
+    async fn without_destination(&mut self, _id: u64) {}
+}
+
+#[corriere::saga(key = id)]
+impl Order {
+    #[on(queue = "a")]
+    async fn paid(&mut self, _id: u64) {}
+
+    #[on(queue = "a")]
+    async fn same_queue(&mut self, _id: u32) {}
 }
 
 fn main() {}

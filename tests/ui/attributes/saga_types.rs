@@ -69,17 +69,17 @@ impl BatchWithKeyHeader {
 }
 
 #[derive(Serialize, Deserialize)]
-struct TimeoutWithPayload;
+struct TimeoutPayloadSecond;
 
 #[corriere::saga(key = id)]
-impl TimeoutWithPayload {
+impl TimeoutPayloadSecond {
     #[start(queue = "a")]
     async fn placed(_order: Order) -> Self {
         Self
     }
 
     #[timeout]
-    async fn overdue(&mut self, _order: Order) {}
+    async fn overdue(&mut self, _headers: Headers, _order: Order) {}
 }
 
 #[derive(Serialize, Deserialize)]
@@ -112,6 +112,34 @@ struct StateWithoutDeserialize;
 #[corriere::saga(key = id)]
 impl StateWithoutDeserialize {
     #[start(queue = "a")]
+    async fn placed(_order: Order) -> Self {
+        Self
+    }
+}
+
+#[derive(Deserialize)]
+enum Event {
+    Placed(Order),
+    Paid(Order),
+}
+
+#[derive(Serialize, Deserialize)]
+struct VariantWithoutMethod;
+
+#[corriere::saga(queue = "a", key = id)]
+impl VariantWithoutMethod {
+    #[start(Event::Placed)]
+    async fn placed(_order: Order) -> Self {
+        Self
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct KeyOfAnotherType;
+
+#[corriere::saga(queue = "a", key = id, key_type = u32)]
+impl KeyOfAnotherType {
+    #[start]
     async fn placed(_order: Order) -> Self {
         Self
     }

@@ -2,11 +2,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::collections::{HashSet};
 
 use corriere_bridge::{Bridge, BridgeOptions, Peer};
 use corriere_broker::{Broker, BrokerConfig};
@@ -19,8 +19,8 @@ use corriere_core::{
     AcknowledgeMode, Clock, ConnectionFactory, Consumer, ConsumerOptions, Destination, DestinationKind,
     DestinationPattern, Message, SendOptions, Session,
 };
+use corriere_store::MemoryStore;
 use futures_util::future::join_all;
-use corriere_store::{MemoryStore};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

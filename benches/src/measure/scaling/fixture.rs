@@ -9,16 +9,16 @@ use corriere::core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId, SendOptions,
     Session,
 };
-use corriere_store::fs::Disk;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::DestinationPattern;
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_sql::DataSource;
 use corriere_sql::store::{SqlStore, SqlStoreOptions};
+use corriere_store::MessageStore;
+use corriere_store::fs::Disk;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::{MessageStore};
 
 use super::Size;
 

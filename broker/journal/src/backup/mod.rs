@@ -6,11 +6,11 @@
 mod reader;
 mod restore;
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::collections::{VecDeque};
 
 use bytes::Bytes;
 

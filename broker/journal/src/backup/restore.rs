@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use corriere_core::panic::catch_panic_sync;
-use thiserror::Error;
 use corriere_store::fs::{FileSystem, OpenMode, fill_with_zeros};
 use corriere_store::{Completion, MessageStore, StoreError, StoreOperation};
+use thiserror::Error;
 
 use super::reader::Reader;
 use crate::directory::Directory;

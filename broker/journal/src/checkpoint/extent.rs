@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use corriere_store::fs::{DataFile, fill_with_zeros};
+use parking_lot::Mutex;
 
 /// redb's page size. The file length must be a multiple of the page size.
 pub(super) const PAGE_BYTES: u64 = 4_096;

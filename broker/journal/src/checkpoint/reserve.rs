@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use corriere_store::fs::is_full;
+use parking_lot::Mutex;
 
 use super::{Checkpoint, Extent};
 use crate::index::SizeEstimate;

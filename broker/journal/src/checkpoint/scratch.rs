@@ -1,8 +1,8 @@
 //! An in-memory copy of the checkpoint file, for offline tools that must not modify the original.
 
+use corriere_store::fs::{DataFile, OpenMode};
 use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, StorageBackend};
-use corriere_store::fs::{DataFile, OpenMode};
 
 use super::error::unreadable;
 use super::{CheckpointError, CheckpointPosition, extent, open_database, tables};

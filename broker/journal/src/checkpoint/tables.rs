@@ -1,10 +1,10 @@
 //! Reading and writing the checkpoint's tables.
 
+use corriere_store::{Sequences, StoredId};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
     TableDefinition, TableError, WriteTransaction,
 };
-use corriere_store::{Sequences, StoredId};
 
 use super::error::unreadable;
 use super::{CheckpointError, CheckpointPosition, values};

@@ -5,7 +5,10 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, Timestamp};
 use corriere_store::fs::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
+    SubscriptionName,
+};
 
 use super::tables::META;
 use super::*;
@@ -237,11 +240,7 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     let files = SimFileSystem::new();
     let checkpoint = create(&files);
     let transaction = checkpoint.database.as_ref().unwrap().begin_write().unwrap();
-    transaction
-        .open_table(META)
-        .unwrap()
-        .insert("version", crate::format::CHECKPOINT_VERSION + 1)
-        .unwrap();
+    transaction.open_table(META).unwrap().insert("version", crate::format::CHECKPOINT_VERSION + 1).unwrap();
     transaction.commit().unwrap();
     drop(checkpoint);
     let error = open(&files).unwrap_err();

@@ -4,7 +4,9 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, DestinationKind, Timestamp};
 use corriere_store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
-use corriere_store::{DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+};
 
 use crate::format::change::LargeFile;
 use crate::format::lsn::Lsn;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+};
 
 use super::lsn::Lsn;
 use super::page::IndexPage;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Message, Timestamp};
-use corriere_store::producers::{qualify, send_id, sender};
 use corriere_store::codec::fields::{
     DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
 };
@@ -13,7 +12,11 @@ use corriere_store::codec::message::{
     Summary, put_destination, put_payload, put_text, put_timestamp, read_destination, read_message,
     read_timestamp,
 };
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, group_key, readdress};
+use corriere_store::producers::{qualify, send_id, sender};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    group_key, readdress,
+};
 
 use super::change::{AppendMeta, Change, LargeFile};
 use super::lsn::Lsn;

@@ -16,12 +16,12 @@ mod size_estimate;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use corriere_core::message::Priority;
 use corriere_core::{Destination, MessageId, Timestamp};
-use hashlink::{DefaultHashBuilder};
+use hashlink::DefaultHashBuilder;
 
 pub(crate) use changes::{Changes, Snapshot, TransactionChange, TransactionSnapshot};
 pub(crate) use owner::{Owner, QueueState};
@@ -30,7 +30,10 @@ pub(crate) use producers::Producer;
 pub(crate) use salvage::CorruptPage;
 pub(crate) use size_estimate::{SizeEstimate, max_change_size, max_transaction_size};
 
-use corriere_store::{Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage, RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
+    RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+};
 
 use self::owner::Queue;
 use self::pages::Pages;

@@ -1,12 +1,15 @@
 //! Message owners. An owner is the queue or durable subscription that a stored message belongs to.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeBounds;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::{Destination, Timestamp};
-use corriere_store::{LifetimeStats, PageSummary, Recipient, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, ScanRange, StoreError, StoredId, SubscriptionName};
+use corriere_store::{
+    LifetimeStats, PageSummary, Recipient, Recovered, RecoveredMessage, RecoveredQueue,
+    RecoveredSubscription, ScanRange, StoreError, StoredId, SubscriptionName,
+};
 
 use super::{Index, Reference, size_estimate};
 

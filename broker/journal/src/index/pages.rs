@@ -10,9 +10,9 @@
 //! records. If a page write is lost, the messages in that page stay resident.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::Timestamp;
 use corriere_core::message::Priority;

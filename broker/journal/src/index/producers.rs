@@ -1,7 +1,7 @@
 //! Tracks the stored sequence numbers of each recently active producer, so that duplicate sends can be detected.
 
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::collections::{HashSet};
 
 use corriere_store::producers::{RecentProducers, Sequences};
 

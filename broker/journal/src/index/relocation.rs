@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_store::{StoreError};
+use corriere_store::StoreError;
 
 use super::Index;
 use crate::format::change::AppendMeta;

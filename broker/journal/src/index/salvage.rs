@@ -1,7 +1,7 @@
 //! Recovers the entries of a corrupt index page. The index keeps a separate summary of every page, so the
 //! entries can be rebuilt by scanning the journal for messages that match the summary.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
 use corriere_store::{DeliveryState, StoredId};
 

@@ -2,15 +2,15 @@
 //! each written record to a queue. The queued records are applied by the index thread, or by any other thread
 //! that locks the index first.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
 use corriere_core::Message;
-use parking_lot::{Condvar, Mutex, MutexGuard};
 use corriere_store::{LoadCallback, ScanCallback, ScanRange, StoreError, StoredId};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::reader::{Decoded, Span, decode};
 use super::{Index, Reference, SizeEstimate};

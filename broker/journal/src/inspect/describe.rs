@@ -2,8 +2,8 @@
 
 use corriere_core::Message;
 use corriere_core::message::{Body, DeliveryMode, Value};
-use serde_json::{Map, Value as Json, json};
 use corriere_store::{StoreTransaction, StoredId};
+use serde_json::{Map, Value as Json, json};
 
 use crate::index::{Owner, Reference, Snapshot};
 

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use serde_json::json;
+use corriere_store::StoredId;
 use corriere_store::fs::FileSystem;
-use corriere_store::{StoredId};
+use serde_json::json;
 
 use super::view::DirectoryView;
 use super::{InspectError, describe};

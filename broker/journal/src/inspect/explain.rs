@@ -1,12 +1,12 @@
 //! Reports why each journal segment cannot be reclaimed yet.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
+use corriere_store::StoredId;
 use corriere_store::fs::FileSystem;
-use corriere_store::{StoredId};
 
 use super::InspectError;
 use super::describe::format_size;

@@ -1,12 +1,14 @@
 //! Copies the readable contents of a corrupt store to a new directory.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::collections::{HashMap};
 
 use corriere_store::fs::{FileSystem, Lock, OpenMode};
-use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+};
 
 use super::verify::{corruption_finding, missing_finding, torn_tail_finding};
 use super::view::DirectoryView;

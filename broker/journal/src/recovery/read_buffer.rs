@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use corriere_store::fs::DataFile;
 use corriere_store::codec::fields::DecodeError;
+use corriere_store::fs::DataFile;
 
 use crate::error::ScanError;
 use crate::format::batch::{self, BatchHeader, BatchProbe};

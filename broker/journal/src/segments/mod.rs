@@ -4,14 +4,14 @@ mod archive;
 mod large;
 mod limit;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::collections::{BTreeMap};
 
-use parking_lot::Mutex;
+use corriere_store::StoredId;
 use corriere_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
-use corriere_store::{StoredId};
+use parking_lot::Mutex;
 
 use super::dir_lock::DirLock;
 use super::format::batch::{MIN_SEGMENT_BYTES, SECTOR_BYTES, segment_bytes};

@@ -11,9 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use corriere_store::fs::{FileSystem, is_full, is_out_of_handles};
-use corriere_store::{Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch};
+use corriere_store::{
+    Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback, MessageStore,
+    OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreTransaction,
+    StoreWatcher, StoredId, WriteBatch,
+};
+use parking_lot::Mutex;
 
 use self::threads::Threads;
 use super::attempts::AttemptsFile;

@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-use proptest::prelude::*;
+use corriere_store::StoreError;
 use corriere_store::fs::{FileSystem, OpenMode};
-use corriere_store::{StoreError};
+use proptest::prelude::*;
 
 use super::*;
 use crate::format::batch;

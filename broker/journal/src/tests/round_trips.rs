@@ -9,9 +9,9 @@ use corriere_core::message::{
     Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
+use corriere_store::{DeliveryState, RemoveReason, SubscriptionName, readdress};
 use proptest::option;
 use proptest::prelude::*;
-use corriere_store::{DeliveryState, RemoveReason, SubscriptionName, readdress};
 
 use super::*;
 use crate::format::change::{AppendMeta, Change};

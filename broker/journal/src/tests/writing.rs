@@ -2,8 +2,8 @@
 
 use std::io;
 
+use corriere_store::StoreError;
 use corriere_store::fs::{CrashMode, Fault, Operation};
-use corriere_store::{StoreError};
 
 use super::*;
 use crate::format::change::AppendMeta;
@@ -109,8 +109,7 @@ fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
 fn encoder_copies_a_large_message_body_only_once() {
     const BODY_BYTES: usize = 20 << 20;
     let mut bytes = Vec::new();
-    let (_, large) =
-        crate::format::record::put_record(&mut bytes, &append(1, BODY_BYTES), 1_024).unwrap();
+    let (_, large) = crate::format::record::put_record(&mut bytes, &append(1, BODY_BYTES), 1_024).unwrap();
     let payload = large.unwrap().bytes;
     assert!(payload.len() > BODY_BYTES);
     assert!(

@@ -6,11 +6,11 @@
 //! The broker cannot resubmit a non-transacted message removal, such as an ack. If the disk is full, the
 //! store therefore keeps the removal queued and retries it after each checkpoint, until the store closes.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use std::collections::{HashMap};
 
 use corriere_store::fs::{DataFile, is_full};
 use corriere_store::{Completion, Durability, StoreError, StoreTransaction};

@@ -8,12 +8,12 @@
 //! if the transaction commits. Silently dropping the resend would lose the message if the transaction rolls
 //! back.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use corriere_core::MessageId;
 use corriere_store::producers::{RecentProducers, Sequences};
-use hashlink::{DefaultHashBuilder};
+use hashlink::DefaultHashBuilder;
 
 use super::blocked_sends::SendRequest;
 

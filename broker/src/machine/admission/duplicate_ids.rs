@@ -5,14 +5,14 @@
 //! internal queue. The record is written in the same batch and transaction as the original message. The
 //! internal queue exists only in the store, not in the state machine.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use corriere_store::producers::{USER_ID, sender, split_user};
-use hashlink::{LinkedHashMap};
 use corriere_store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
+use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;
 use crate::internal::{self, DUPLICATE_ID_QUEUE};

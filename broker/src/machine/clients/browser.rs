@@ -4,13 +4,13 @@
 //! delayed messages. It skips messages that have since been removed or quarantined. Browsing does not page
 //! messages back into the queue: the browser reads paged-out messages into its own bounded buffer.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::collections::{VecDeque};
 
 use corriere_core::provider::Dispatch;
 use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId, Timestamp};
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use crate::machine::budget::{MESSAGE_COST, WorkBudget};

@@ -12,13 +12,13 @@
 //! messages but has not acknowledged them. If a message is waiting and no other consumer can take it, the
 //! broker emits a slow-consumer event. The event is emitted at most once per stall.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
 use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
-use corriere_store::{StoredId};
+use corriere_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use crate::admin::status::ConsumerStatus;

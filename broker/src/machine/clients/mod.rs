@@ -4,25 +4,25 @@ mod browser;
 mod consumer;
 mod credit;
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
-use hashlink::{LinkedHashMap};
+use hashlink::LinkedHashMap;
 
 pub(crate) use browser::{BrowseStep, Browser};
 pub(crate) use consumer::{Consumer, Progress, Unacked};
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
-use credit::ExplicitCredit;
 use super::errors::{Expected, already_exists, not_found};
 use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
 use super::unsettled::{UncommittedCount, UncommittedShare, max_unsettled};
 use crate::admin::status::ConnectionStatus;
+use credit::ExplicitCredit;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {

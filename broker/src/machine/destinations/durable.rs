@@ -9,8 +9,8 @@
 //!   subscriber's own connection.
 //! - Names are stored names, unless they are called public. See `renames`.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
 use corriere_core::provider::ProviderError;

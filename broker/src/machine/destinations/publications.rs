@@ -1,10 +1,10 @@
 //! The topic messages that have not been offered to all non-durable subscriptions yet, because a step ran out of
 //! its work budget.
 
-use std::ops::RangeInclusive;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
-use corriere_store::{EnqueueReason};
+use corriere_store::EnqueueReason;
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};

@@ -1,14 +1,14 @@
 //! The registry that owns all queues and topics and resolves their names.
 
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
-use hashlink::{DefaultHashBuilder, LinkedHashMap};
 use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
+use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 use super::bindings::{Binding, Bindings};
 use super::selection::Selection;

@@ -5,8 +5,8 @@
 //! for a new subscription. The store records each swap as a placeholder subscription. One small write therefore
 //! renames a subscription atomically in every kind of store.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::Destination;
 use corriere_store::{RecoveredSubscription, StoreOperation, SubscriptionName};

@@ -7,15 +7,15 @@
 //! published with the `RETAIN` property, is stored (see `handlers/record.rs`) and never makes way for another topic's.
 //! Instead, a send that exceeds the budget is rejected.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageId, Timestamp, Value};
+use corriere_store::StoredId;
 use corriere_store::producers::sender;
-use corriere_store::{StoredId};
 
 use crate::machine::budget::{COPY_COST, NAME_COST};
 use crate::machine::cache::ENTRY_BYTES;

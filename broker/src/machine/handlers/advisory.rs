@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
-use corriere_store::{EnqueueReason};
+use corriere_store::EnqueueReason;
 
 use crate::admin::status::ConnectionStatus;
 use crate::internal::{is_internal, public_name};

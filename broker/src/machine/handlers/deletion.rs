@@ -3,8 +3,8 @@
 //! A destination is never deleted while a pending operation could still enqueue or requeue a message there.
 //! If a send races with a deletion, either the deletion is refused or the send recreates the destination.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
-use std::collections::{BTreeSet};
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Timestamp};

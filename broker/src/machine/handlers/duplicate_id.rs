@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Message, Timestamp};
+use corriere_store::StoredId;
 use corriere_store::producers::send_id;
-use corriere_store::{StoredId};
 
 use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;

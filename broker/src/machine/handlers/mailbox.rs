@@ -13,7 +13,7 @@ use corriere_core::quota::Resource;
 use corriere_core::{
     Body, Destination, DestinationKind, Message, SessionId, SubscriptionId, Timestamp, Value,
 };
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use super::step::Reply;
 use crate::internal;

@@ -8,8 +8,8 @@
 //!   paged in, only higher-priority messages can be dispatched.
 //! - A message that cannot be read from the store is quarantined and skipped.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_core::Message;
 use corriere_store::{StoreError, StoredId};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;

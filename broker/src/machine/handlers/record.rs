@@ -1,7 +1,7 @@
 //! Writes and recovers the records in `machine/records.rs`, and persists retained messages with them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, Message};

@@ -4,12 +4,15 @@
 //! transactions and producer sequence numbers. Unprepared transactions are rolled back. Messages that were
 //! awaiting redelivery to a specific consumer become available to any consumer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::{Destination, Selector, Timestamp, TransactionId};
 use corriere_store::producers::split_user;
-use corriere_store::{DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId};
+use corriere_store::{
+    DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
+    StoredId,
+};
 
 use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use corriere_core::{DiscardReason, Message};
-use corriere_store::{EnqueueReason};
+use corriere_store::EnqueueReason;
 
 use super::access::STEP_INTERVAL;
 use crate::machine::cache::RoutedMessage;

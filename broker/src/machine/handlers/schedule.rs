@@ -14,7 +14,10 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
-use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation, StoredId};
+use corriere_store::{
+    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
+    StoredId,
+};
 
 use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;

@@ -4,8 +4,8 @@
 //! replaced while it has a consumer or in-flight messages. The broker persists each creation or deletion
 //! before replying to the client.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_core::provider::{
     Cause, Confirmation, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,

@@ -10,7 +10,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, Timestamp};
-use corriere_store::{StoreOperation};
+use corriere_store::StoreOperation;
 
 use crate::internal;
 use crate::machine::budget::{ADMISSION_COST, ATTACH_COST};

@@ -3,8 +3,8 @@
 //! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
 //! only one small record.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};

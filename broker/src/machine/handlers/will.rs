@@ -9,7 +9,7 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{DiscardReason, Message, Timestamp};
-use corriere_store::{EnqueueReason};
+use corriere_store::EnqueueReason;
 
 use super::mailbox::milliseconds;
 use super::routing::check_sendable;

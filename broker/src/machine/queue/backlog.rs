@@ -4,10 +4,10 @@
 //! memory, the entry of a ready message can be evicted (*unloaded*). [`Pages`] then tracks the message's
 //! position until the entry is read back from the store.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use corriere_core::message::Priority;
 use corriere_core::provider::Cause;

@@ -16,8 +16,8 @@ mod last_values;
 mod pages;
 mod policy;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
@@ -34,7 +34,10 @@ pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
-use corriere_store::{Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason, ScanRange, SubscriptionName};
+use corriere_store::{
+    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
+    ScanRange, SubscriptionName,
+};
 
 use super::budget::WorkBudget;
 use super::cache::MessageRef;

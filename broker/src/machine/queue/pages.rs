@@ -7,8 +7,8 @@
 //! Every message has a queue position, but only stored messages have a store sequence number. Both increase
 //! in arrival order, so a page's n-th position corresponds to its n-th store sequence number.
 
-use std::ops::RangeInclusive;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use corriere_core::Timestamp;
 use corriere_store::{PageSummary, RecoveredMessage, StoreError, StoredId};

@@ -4,7 +4,10 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Machine;
 use corriere_core::provider::{Command, Confirmation, ProviderError};
 use corriere_core::{TransactionId, Xid};
-use corriere_store::{DeliveryState, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage, RecoveredSubscription, StoredId, SubscriptionName};
+use corriere_store::{
+    DeliveryState, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
+    RecoveredSubscription, StoredId, SubscriptionName,
+};
 
 use super::{prices, transient, unsubscribe};
 use crate::harness::*;

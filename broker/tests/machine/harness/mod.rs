@@ -3,9 +3,9 @@
 
 mod commands;
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use std::collections::{BTreeMap, VecDeque};
 
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
@@ -14,7 +14,10 @@ use corriere_broker::machine::{
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
 use corriere_core::{Destination, Message, RedeliveryPolicy, SessionId, SubscriptionId, Timestamp};
-use corriere_store::{Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId, group_key, readdress};
+use corriere_store::{
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
+    StoreError, StoreOperation, StoredId, group_key, readdress,
+};
 
 pub(crate) use self::commands::*;
 pub(crate) use super::messages::*;

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_journal::JournalOptions;
 use corriere_journal::replica::REPLICATION_DIRECTORY;
-use corriere_journal::{JournalOptions};
-use corriere_store::{MessageStore};
+use corriere_store::MessageStore;
 
 use super::local_journal;
 use crate::application::Error;

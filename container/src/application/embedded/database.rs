@@ -1,8 +1,8 @@
 //! Opens the SQL message store of the embedded broker.
 
+use corriere_journal::JournalOptions;
 use corriere_sql::DataSource;
 use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
-use corriere_journal::{JournalOptions};
 
 use crate::application::standby::Standby;
 use crate::config::EmbeddedBrokerConfig;

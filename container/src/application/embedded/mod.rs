@@ -25,7 +25,6 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use corriere_store::fs::Disk;
 use corriere_broker::{
     Broker, BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, ForwardRule, FullPolicy,
 };
@@ -33,6 +32,7 @@ use corriere_core::Clock;
 use corriere_core::provider::ProviderError;
 use corriere_core::virtual_topics::VirtualTopics;
 use corriere_journal::{JournalOptions, JournalStore, OpenError};
+use corriere_store::fs::Disk;
 use corriere_store::{MemoryStore, MessageStore};
 
 use self::acceptors::Acceptors;

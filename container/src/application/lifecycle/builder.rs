@@ -399,6 +399,7 @@ impl ApplicationBuilder {
             clock: self.clock.clone(),
             observer: self.observer.clone(),
             embedded_name: embedded_name.map(str::to_owned),
+            started: CancellationToken::new(),
         });
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Stop the listeners that did start before their beans are closed.
@@ -408,6 +409,11 @@ impl ApplicationBuilder {
         }
         let containers = launcher.containers.clone();
         let app = Application {
+            #[cfg(feature = "sql")]
+            publishers: super::publishers::Publishers::start(
+                &crate::listener_container::ListenerRegistry::new(&containers),
+                &beans,
+            ),
             containers,
             launcher,
             listeners,

@@ -1,6 +1,8 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+#[cfg(feature = "sql")]
+pub(crate) mod publishers;
 mod registrar;
 mod run;
 pub(crate) mod runtime;
@@ -44,6 +46,8 @@ use crate::observability::{Health, Monitor};
 /// ```
 #[derive(Debug)]
 pub struct Application {
+    #[cfg(feature = "sql")]
+    publishers: publishers::Publishers,
     // Field order is drop order: listeners, then the beans they use, then the broker.
     containers: ContainerSet,
     launcher: Arc<Launcher>,
@@ -268,6 +272,8 @@ impl Application {
     /// set.
     pub async fn stop(self) -> StopReport {
         self.monitor.set_stopping();
+        #[cfg(feature = "sql")]
+        self.publishers.stop();
         self.containers.seal();
         if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
             self.close_phase(phase);
@@ -306,6 +312,8 @@ impl Application {
             }
             report.abandoned.extend(container.stop().await.abandoned);
         }
+        #[cfg(feature = "sql")]
+        self.publishers.join().await;
         self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
         for template in self.beans.all::<JmsTemplate>().collect::<Vec<_>>() {
             // A broker that applies flow control can stop reading from the connection indefinitely.
@@ -343,10 +351,10 @@ fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
 mod tests {
     use std::io;
 
-    use corriere_store::fs::{Fault, Operation, SimFileSystem};
     use corriere_broker::{Broker, BrokerConfig};
     use corriere_core::{Clock, ConnectionFactory};
     use corriere_journal::{JournalOptions, JournalStore};
+    use corriere_store::fs::{Fault, Operation, SimFileSystem};
 
     use super::*;
     use crate::application::embedded::FailureWatch;
@@ -364,6 +372,8 @@ mod tests {
         let broker = broker.expect("broker should start");
         let factory = ConnectionFactory::from_url(&format!("vm://{name}")).expect("valid URL");
         let app = Application {
+            #[cfg(feature = "sql")]
+            publishers: publishers::Publishers::default(),
             containers: ContainerSet::default(),
             launcher: Arc::default(),
             listeners: Vec::new(),

@@ -2,9 +2,13 @@
 
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use corriere_core::Clock;
+use corriere_core::provider::Capability;
 use corriere_templates::MessageConverter;
+use futures_util::future::try_join_all;
+use tokio_util::sync::CancellationToken;
 
 use crate::application::Error;
 use crate::application::plan::beans::ProvidedBean;
@@ -16,6 +20,9 @@ use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, ListenerRegistry, StopReport,
 };
+
+/// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
+const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 
 /// A cloneable handle that adds listeners to a running application and removes them. The handle does not keep
 /// the application running.
@@ -90,18 +97,19 @@ pub(super) struct Launcher {
     pub(super) observer: Option<Arc<dyn DeliveryObserver>>,
     /// The name of the application's embedded broker, if it has one.
     pub(super) embedded_name: Option<String>,
+    /// Cancelled when the first listeners have subscribed. No handler runs earlier.
+    pub(super) started: CancellationToken,
 }
 
 impl Launcher {
-    /// Starts the given listeners, and waits until every listener that uses the embedded broker has
-    /// subscribed.
+    /// Starts the given listeners, and lets their handlers run once they have subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
         for planned in listeners {
             self.start(planned)?;
         }
-        for container in self.containers.all() {
-            self.wait_until_subscribed(&container).await?;
-        }
+        let containers = self.containers.all();
+        try_join_all(containers.iter().map(|container| self.wait_until_subscribed(container))).await?;
+        self.started.cancel();
         Ok(())
     }
 
@@ -119,6 +127,7 @@ impl Launcher {
     fn start(&self, planned: &mut PlannedListener) -> Result<ListenerContainer, Error> {
         let settings = &mut planned.settings;
         settings.beans = Arc::clone(&self.beans);
+        settings.started = Some(self.started.clone());
         settings.observer.clone_from(&self.observer);
         if let Some(name) = &planned.message_converter {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
@@ -126,12 +135,11 @@ impl Launcher {
         Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
     }
 
-    /// Waits until the listener has subscribed, if it uses the embedded broker. Returns immediately for a
-    /// remote broker, which could be down for a long time.
+    /// Waits until the listener has subscribed to the embedded broker, or has tried a remote one.
     async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
         let broker = vm_name(container.settings().factory.url());
         if broker.is_none() || broker != self.embedded_name.as_deref() {
-            return Ok(());
+            return wait_for_remote_subscription(container).await;
         }
         tokio::select! {
             () = container.ready() => Ok(()),
@@ -140,6 +148,27 @@ impl Launcher {
             }
         }
     }
+}
+
+/// Waits only for a listener that could miss messages, and only briefly, because the broker could be down for a long time.
+async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
+    let (listener, settings) = (container.listener(), container.settings());
+    if !settings.is_subscriber() {
+        return Ok(());
+    }
+    tokio::select! {
+        () = container.ready() => return Ok(()),
+        () = tokio::time::sleep(REMOTE_SUBSCRIPTION_WAIT) => return Ok(()),
+        _ = container.wait_for_failure() => {}
+    }
+    if listener.saga.is_some()
+        && settings.subscription.is_shared()
+        && container.broker_lacks(Capability::SharedSubscriptions)
+    {
+        let (listener, destination) = (listener.id.to_owned(), settings.destination.clone());
+        return Err(ContainerError::SagaNeedsVirtualTopic { listener, destination }.into());
+    }
+    Ok(())
 }
 
 impl fmt::Debug for Launcher {

@@ -14,7 +14,7 @@ use corriere_templates::MessageConverter;
 use super::beans::{PlannedConverter, converter_dependency};
 use super::converter_stub::ConverterStub;
 use super::factories::NamedFactory;
-use super::subscriptions::NamedSubscription;
+use super::subscriptions::{NamedSubscription, sharing_saga};
 use super::{ConfigNotice, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, known_names};
@@ -199,7 +199,7 @@ impl Planner<'_> {
         let selector = self.selector(table);
         let send_to = self.send_to(listener, table);
         let destination = destination?;
-        let concurrency = self.concurrency(table, &destination);
+        let concurrency = self.concurrency(listener, table, &destination);
         let factory = factory?;
         let subscription = self.subscription(listener, table, &destination, &factory);
 
@@ -234,6 +234,10 @@ impl Planner<'_> {
         settings.recovery_interval = config.recovery_interval;
         settings.maximum_recovery_interval = config.maximum_recovery_interval;
         settings.options = config.options.clone();
+        #[cfg(feature = "sql")]
+        if listener.saga.is_some() {
+            settings.options.redelivery = self.saga_redelivery(&settings);
+        }
         Some(PlannedListener {
             listener: listener.clone(),
             container,
@@ -316,9 +320,15 @@ impl Planner<'_> {
     ///
     /// An unshared topic listener can have only one worker. Setting a higher value on the listener is an
     /// error. A higher value inherited from the container is capped at one.
-    fn concurrency(&mut self, table: &ListenerConfig, destination: &Destination) -> Option<Concurrency> {
+    fn concurrency(
+        &mut self,
+        listener: &ListenerDef,
+        table: &ListenerConfig,
+        destination: &Destination,
+    ) -> Option<Concurrency> {
         let concurrency = table.settings.concurrency;
-        let is_shared = table.shared.as_ref().is_some_and(|shared| shared.value);
+        let is_shared = table.shared.as_ref().is_some_and(|shared| shared.value)
+            || sharing_saga(listener, table).is_some();
         if !destination.is_topic() || is_shared || concurrency.upper() == 1 {
             return Some(concurrency);
         }

@@ -12,6 +12,8 @@ pub(super) mod factories;
 mod listener_options;
 mod listeners;
 mod notice;
+#[cfg(feature = "sql")]
+mod sagas;
 mod subscriptions;
 #[cfg(all(test, feature = "embedded"))]
 mod tests;
@@ -76,6 +78,11 @@ impl Plan {
         planner.default_template();
         let (dependents, listeners) = planner.listeners();
         planner.check_client_ids(&listeners);
+        #[cfg(feature = "sql")]
+        {
+            planner.check_saga_inputs(&listeners);
+            planner.check_inbox_subscriptions(&listeners);
+        }
         let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
         Self { factories, beans, listeners, notices }
@@ -96,6 +103,11 @@ pub(super) fn plan_additional_listeners(
     let mut planner =
         Planner { configuration, inputs, factories, beans, problems: &mut problems, notices: Vec::new() };
     let (dependents, listeners) = planner.listeners();
+    #[cfg(feature = "sql")]
+    {
+        planner.check_saga_inputs(&listeners);
+        planner.check_inbox_subscriptions(&listeners);
+    }
     planner.notices.iter().for_each(ConfigNotice::log);
     planner.beans.wire(&dependents, planner.problems);
     problems.into_result(listeners)

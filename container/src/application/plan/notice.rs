@@ -18,6 +18,12 @@ pub enum ConfigNotice {
     },
     /// No broker is configured, so the application uses an embedded broker without a data directory.
     InMemoryBroker,
+    /// A listener with an `Inbox` has a non-durable subscription on a persistent or remote broker.
+    #[non_exhaustive]
+    InboxWithoutDurableSubscription {
+        /// The listener id.
+        listener: &'static str,
+    },
     /// The application has sagas but no data source, so it stores them in a SQLite file.
     #[non_exhaustive]
     DefaultSagaDatabase {
@@ -30,7 +36,7 @@ impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::DefaultSagaDatabase { .. } => tracing::info!("{self}"),
-            Self::InMemoryBroker => tracing::warn!("{self}"),
+            Self::InMemoryBroker | Self::InboxWithoutDurableSubscription { .. } => tracing::warn!("{self}"),
         }
     }
 }
@@ -44,6 +50,11 @@ impl fmt::Display for ConfigNotice {
             Self::DefaultSagaDatabase { url } => {
                 write!(f, "sagas are stored in `{url}`; set `data_sources.sagas.url` to use another database")
             }
+            Self::InboxWithoutDurableSubscription { listener } => write!(
+                f,
+                "listener `{listener}` has an `Inbox` but no durable subscription, so it misses what is published while \
+                 it is down; set `shared` and `subscription = \"NAME\"`"
+            ),
             Self::InMemoryBroker => f.write_str(
                 "no broker is configured, so messages are kept in memory and are lost on exit; set \
                  `broker.data_directory` to store them, or `connection_factories.default.url` to use a remote broker",

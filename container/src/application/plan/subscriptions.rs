@@ -17,6 +17,12 @@ pub(super) struct NamedSubscription {
     pub(super) client_id: Option<String>,
 }
 
+/// Returns the saga of a listener whose subscription to a topic is durable and shared without saying so.
+pub(super) fn sharing_saga(listener: &ListenerDef, table: &ListenerConfig) -> Option<&'static str> {
+    let has_opted_out = [&table.durable, &table.shared].into_iter().flatten().any(|setting| !setting.value);
+    if has_opted_out || table.client_id.is_some() { None } else { listener.saga }
+}
+
 impl Planner<'_> {
     /// Resolves the listener's durable or shared subscription. Returns `Some(None)` if it has neither. If
     /// the settings are invalid, reports the error and returns `None`.
@@ -27,8 +33,16 @@ impl Planner<'_> {
         destination: &Destination,
         factory: &NamedFactory,
     ) -> Option<Option<NamedSubscription>> {
-        let ListenerConfig { durable, shared, subscription, client_id, .. } = table;
-        let client_id = client_id.clone();
+        let (durable, client_id) = (&table.durable, table.client_id.clone());
+        let (mut shared, mut subscription) = (table.shared.clone(), table.subscription.clone());
+        if destination.is_topic()
+            && let Some(saga) = sharing_saga(listener, table)
+        {
+            let location = in_definition(listener, "topic");
+            shared.get_or_insert(Setting { value: true, location: location.clone() });
+            subscription
+                .get_or_insert(Setting { value: format!("saga.{saga}.{}", destination.name()), location });
+        }
         let shared = shared.as_ref().filter(|shared| shared.value);
         // The listener id is not a safe default, because unrelated applications can have the same listener ids.
         if let Some(shared) = shared.filter(|_| subscription.is_none()) {
@@ -41,12 +55,12 @@ impl Planner<'_> {
             return None;
         }
         let name = match durable {
-            _ if shared.is_some() => subscription.clone(),
+            _ if shared.is_some() => subscription,
             Some(Setting { value: false, .. }) => return Some(None),
             Some(Setting { location, .. }) if subscription.is_none() => {
                 Some(Setting { value: listener.id.to_owned(), location: location.clone() })
             }
-            _ => subscription.clone(),
+            _ => subscription,
         };
         let mut is_valid = true;
         let named = [&name, &client_id].into_iter().flatten();

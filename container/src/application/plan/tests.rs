@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
-use corriere_journal::{JournalOptions};
+use corriere_journal::JournalOptions;
 
 use super::*;
 use crate::application::embedded::{journal_options, settings as broker_settings};

@@ -1,27 +1,45 @@
-//! Parses the `#[start]`, `#[on]` and `#[timeout]` methods of a saga.
+//! Parses the `#[start]`, `#[on]`, `#[missing]` and `#[timeout]` methods of a saga.
 
 use darling::ast::NestedMeta;
 use darling::{Error, Result};
 use proc_macro2::TokenStream;
-use quote::quote;
-use syn::{Attribute, FnArg, ImplItemFn, Meta, ReceiverKind, Type};
+use quote::{ToTokens, quote};
+use syn::ext::IdentExt;
+use syn::{
+    Attribute, FnArg, GenericArgument, ImplItemFn, Meta, Path, PathArguments, ReceiverKind, Type, parse_quote,
+};
 
-use super::options::{Correlation, Options};
+use super::options::{Correlation, has_key, parse_listener};
 use crate::argument::{both, has_name};
 use crate::listener::arguments::Listener;
 use crate::listener::function::{Function, Output, Source};
 
-/// The keys that apply only to the topic of a listener, and not to its own queue.
-const SOURCE_KEYS: &[&str] =
+/// The keys that select the messages of a listener.
+pub(super) const SOURCE_KEYS: &[&str] =
     &["queue", "topic", "selector", "durable", "shared", "subscription", "client_id", "no_local"];
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Role {
     Start,
-    Event,
-    EventOrLate,
+    On,
+    Missing,
     Timeout,
 }
+
+/// What a method does with a message that comes after the end of its instance.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Late {
+    Handle,
+    Restart,
+    Ignore,
+}
+
+/// The flags of a method's attribute, with the roles that can have each and their names.
+const FLAGS: [(&str, Late, &[Role], &str); 3] = [
+    ("after_completion", Late::Handle, &[Role::On], "`#[on]`"),
+    ("restart_completed", Late::Restart, &[Role::Start], "`#[start]`"),
+    ("ignore_late", Late::Ignore, &[Role::Start, Role::On], "`#[start]` and `#[on]`"),
+];
 
 /// An argument of a method.
 pub(super) enum Slot {
@@ -33,18 +51,35 @@ pub(super) enum Slot {
 
 pub(super) struct Method {
     pub(super) role: Role,
-    /// The method as a listener: without `self` and the `Saga`, and without the return type of a start.
+    /// The method as a listener: without `self` and the `Saga`, with the enum in place of its variant's value, and with
+    /// only the reply as its return type.
     pub(super) function: Function,
     pub(super) slots: Vec<Slot>,
-    /// The return type of a start.
-    pub(super) first_state: Option<Output>,
-    /// The attribute's settings. For a timeout, the queue is a placeholder.
-    pub(super) listener: Listener,
-    correlation: Option<Correlation>,
+    /// The declared type of the first extracted argument, if it can be the payload. Only the compiler knows whether it is.
+    pub(super) payload: Option<Type>,
+    /// Set for a start without `self`.
+    pub(super) constructor: Option<Constructor>,
+    pub(super) attribute: MethodAttribute,
+}
+
+pub(super) struct Constructor {
+    pub(super) returned: Output,
+    /// Whether the state is the first half of a pair.
+    pub(super) has_reply: bool,
+}
+
+#[derive(Default)]
+pub(super) struct MethodAttribute {
+    pub(super) variant: Option<Path>,
+    /// The listener's settings, if there are any. For a timeout, the queue is a placeholder.
+    pub(super) listener: Option<Listener>,
+    pub(super) correlation: Option<Correlation>,
+    pub(super) flags: Vec<Late>,
 }
 
 fn role(attribute: &Attribute) -> Option<Role> {
-    let roles = [("start", Role::Start), ("on", Role::Event), ("timeout", Role::Timeout)];
+    let roles =
+        [("start", Role::Start), ("on", Role::On), ("missing", Role::Missing), ("timeout", Role::Timeout)];
     roles.into_iter().find(|(name, _)| attribute.path().is_ident(name)).map(|(_, role)| role)
 }
 
@@ -72,7 +107,7 @@ impl Method {
     pub(super) fn parse(item: &mut ImplItemFn, owner: &Type) -> Result<Self> {
         let attributes: Vec<_> = item.attrs.extract_if(.., |attribute| role(attribute).is_some()).collect();
         // The method must be async even if it awaits nothing.
-        item.attrs.push(syn::parse_quote!(#[allow(clippy::unused_async)]));
+        item.attrs.push(parse_quote!(#[allow(clippy::unused_async)]));
         let mut signature = item.sig.clone();
         for input in &mut item.sig.inputs {
             if let FnArg::Typed(argument) = input {
@@ -81,42 +116,96 @@ impl Method {
                     .retain(|attribute| !has_name(attribute, "bean") && !has_name(attribute, "header"));
             }
         }
-        let (Some(mut role), [attribute]) = (attributes.first().and_then(role), attributes.as_slice()) else {
-            let text = "a method has only one of `#[start]`, `#[on]` and `#[timeout]`; add a method for each message";
+        let (Some(role), [attribute]) = (attributes.first().and_then(role), attributes.as_slice()) else {
+            let text = "a method has only one of `#[start]`, `#[on]`, `#[missing]` and `#[timeout]`; add a method for each message";
             return Err(Error::custom(text).with_span(&item.sig.ident));
         };
         let slots = parse_slots(item, role)?;
         let inputs = std::mem::take(&mut signature.inputs).into_iter().zip(&slots);
         signature.inputs =
             inputs.filter(|(_, slot)| matches!(slot, Slot::Extracted)).map(|(input, _)| input).collect();
-        let mut correlation = None;
-        let listener = parse_attribute(attribute, &mut role, &mut correlation);
-        let (listener, mut function) =
-            both(listener, Function::parse(&mut signature, &mut item.block, Some(owner)))?;
-        let mut first_state = None;
-        if role == Role::Start {
-            let no_reply = Output { ty: quote!(()), span: function.returned.span };
-            first_state = Some(std::mem::replace(&mut function.returned, no_reply));
+        let (attribute, mut function) = both(
+            parse_attribute(attribute, role),
+            Function::parse(&mut signature, &mut item.block, Some(owner)),
+        )?;
+        let mut constructor = None;
+        if item.sig.receiver().is_some() {
+            check_reply(&function.returned, owner).map_err(|error| error.with_span(&item.sig.ident))?;
+        } else if role == Role::Start {
+            constructor = Some(take_state(&mut function.returned)?);
         }
-        Ok(Self { role, function, slots, first_state, listener, correlation })
+        let mut payload = None;
+        if let Some((first, Source::Extractor)) = function.arguments.first_mut() {
+            payload = Some(first.ty.clone());
+            if let Some(Path { leading_colon, segments }) = &attribute.variant {
+                let enumeration = segments.iter().take(segments.len() - 1);
+                first.ty = parse_quote!(#leading_colon #(#enumeration)::*);
+            }
+        }
+        Ok(Self { role, function, slots, payload, constructor, attribute })
     }
 
-    pub(super) fn correlation<'a>(&'a self, options: &'a Options) -> Option<&'a Correlation> {
-        self.correlation.as_ref().or(options.correlation.as_ref())
+    pub(super) fn name(&self) -> String {
+        self.function.name.unraw().to_string()
     }
 
-    /// Returns whether the first extracted argument can be the payload. Only the compiler knows whether it is.
-    pub(super) fn has_payload_position(&self) -> bool {
-        matches!(self.function.arguments.first(), Some((_, Source::Extractor)))
+    /// Returns the variants of `SagaRole` for which the method is called.
+    pub(super) fn situations(&self) -> Vec<&'static str> {
+        let mut situations = match self.role {
+            Role::Start if self.constructor.is_some() => vec!["Start"],
+            Role::Start => vec!["Start", "Running"],
+            Role::On => vec!["Running"],
+            Role::Missing => vec!["Missing"],
+            Role::Timeout => vec!["Timeout"],
+        };
+        for flag in &self.attribute.flags {
+            match flag {
+                Late::Handle => situations.push("Completed"),
+                Late::Restart => situations.push("Restart"),
+                Late::Ignore => {}
+            }
+        }
+        situations
     }
 
-    /// Returns the listener's settings with `queue` as its only source.
-    pub(super) fn listener_on(&self, queue: &str) -> Listener {
-        let mut listener = self.listener.clone();
-        listener.settings.retain(|setting| !SOURCE_KEYS.contains(&setting.key.as_str()));
-        listener.set("queue", format!("queue://{queue}"));
-        listener
+    pub(super) fn error(&self, text: &str) -> Error {
+        Error::custom(text).with_span(&self.function.name)
     }
+}
+
+/// Returns the `T` of a `Result<T, E>` or an `Option<T>`, and any other type unchanged.
+fn success_type(ty: &Type) -> &Type {
+    if let Type::Path(path) = ty
+        && let Some(last) = path.path.segments.last()
+        && (last.ident == "Option" || last.ident.to_string().ends_with("Result"))
+        && let PathArguments::AngleBracketed(arguments) = &last.arguments
+        && let Some(GenericArgument::Type(inner)) = arguments.args.first()
+    {
+        return success_type(inner);
+    }
+    ty
+}
+
+fn check_reply(returned: &Output, owner: &Type) -> Result<()> {
+    let ty = syn::parse2(returned.ty.clone())?;
+    if success_type(&ty).to_token_stream().to_string() != owner.to_token_stream().to_string() {
+        return Ok(());
+    }
+    Err(Error::custom(
+        "the returned value would be a reply, and the state would not change; write `*self = …` and return nothing, or \
+         return `Reply<Self>` to reply with the state",
+    ))
+}
+
+/// Leaves only the reply in the return type of a start.
+fn take_state(returned: &mut Output) -> Result<Constructor> {
+    let reply = match success_type(&syn::parse2(returned.ty.clone())?) {
+        Type::Tuple(pair) if pair.elems.len() == 2 => Some(pair.elems[1].to_token_stream()),
+        _ => None,
+    };
+    let constructor = Constructor { returned: returned.clone(), has_reply: reply.is_some() };
+    returned.ty = reply.unwrap_or_else(|| quote!(()));
+    Ok(constructor)
 }
 
 fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
@@ -129,10 +218,16 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
             return Err(Error::custom("a `#[start]` method must return the first state; add `-> Self`")
                 .with_span(name));
         }
-        (Role::Start, None) => {}
-        (Role::Start, Some(receiver)) => {
-            let text = "a `#[start]` method has no state yet; remove `self`, and return `Self`";
+        (Role::Start | Role::Missing, None) => {}
+        (Role::Start, Some(receiver)) if !matches!(receiver.kind, ReceiverKind::Reference(_, _, Some(_))) => {
+            let text = "a `#[start]` method creates the state; remove `self` and return `Self`, or take `&mut self` to \
+                        begin from `Self::default()`";
             return Err(Error::custom(text).with_span(receiver));
+        }
+        (Role::Missing, Some(receiver)) => {
+            return Err(
+                Error::custom("a `#[missing]` method has no state; remove `self`").with_span(receiver)
+            );
         }
         (_, Some(receiver)) if matches!(receiver.kind, ReceiverKind::Reference(..)) => {}
         (_, _) => {
@@ -143,6 +238,11 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
     let slot = |input: &FnArg| match input {
         FnArg::Receiver(_) => Ok(Slot::State),
         FnArg::Typed(argument) if !is_saga(&argument.ty) => Ok(Slot::Extracted),
+        FnArg::Typed(argument) if role == Role::Missing => {
+            let text =
+                "a `#[missing]` method has no instance; send with a `Bean<JmsTemplate>` argument instead";
+            Err(Error::custom(text).with_span(&argument.ty))
+        }
         FnArg::Typed(argument) if matches!(*argument.ty, Type::Reference(_)) => Ok(Slot::Saga),
         FnArg::Typed(argument) => {
             Err(Error::custom("the method only borrows the saga; write `&mut Saga<Self>`")
@@ -153,36 +253,48 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
 }
 
 /// Takes the saga's own keys from a method's attribute, and parses the rest as the settings of a listener.
-fn parse_attribute(
-    attribute: &Attribute,
-    role: &mut Role,
-    correlation: &mut Option<Correlation>,
-) -> Result<Listener> {
+fn parse_attribute(attribute: &Attribute, role: Role) -> Result<MethodAttribute> {
     let tokens = match &attribute.meta {
         Meta::List(list) => list.tokens.clone(),
         Meta::Path(_) | Meta::NameValue(_) => TokenStream::new(),
     };
-    let mut settings = Vec::new();
+    let (mut parsed, mut settings) = (MethodAttribute::default(), Vec::new());
     for item in NestedMeta::parse_meta_list(tokens)? {
         let NestedMeta::Meta(meta) = &item else {
             settings.push(item);
             continue;
         };
-        let is_any = |keys: &[&str]| keys.iter().any(|key| meta.path().is_ident(key));
-        if *role == Role::Timeout && (is_any(SOURCE_KEYS) || is_any(&["key", "header"])) {
-            let text = "a timeout has its own queue and knows its instance; remove this key";
-            return Err(Error::custom(text).with_span(meta));
-        } else if is_any(&["key", "header"]) {
-            Correlation::set(correlation, meta)?;
-        } else if !is_any(&["after_completion"]) {
-            settings.push(item);
-        } else if *role == Role::Event && matches!(meta, Meta::Path(_)) {
-            *role = Role::EventOrLate;
+        let (is_key, is_variant) = (has_key(&item, &["key", "header"]), meta.path().segments.len() > 1);
+        let is_bare = matches!(meta, Meta::Path(_));
+        let reject = |text: &str| Err(Error::custom(text).with_span(meta));
+        if role == Role::Timeout && (is_key || is_variant || has_key(&item, SOURCE_KEYS)) {
+            return reject("a timeout knows its queue and its instance; remove this key");
+        } else if is_key {
+            Correlation::set(&mut parsed.correlation, meta)?;
+        } else if is_variant {
+            if !is_bare || parsed.variant.is_some() {
+                return reject("a method takes one variant, without a pattern; write `#[on(Event::Paid)]`");
+            }
+            parsed.variant = Some(meta.path().clone());
+        } else if let Some((name, flag, roles, names)) =
+            FLAGS.iter().find(|(name, ..)| has_key(&item, &[name]))
+        {
+            if !is_bare || !roles.contains(&role) {
+                return reject(&format!("`{name}` is a flag of {names}, and takes no value"));
+            }
+            parsed.flags.push(*flag);
         } else {
-            let text = "`after_completion` is a flag of `#[on]`; write `#[on(queue = …, after_completion)]`";
-            return Err(Error::custom(text).with_span(meta));
+            settings.push(item);
         }
     }
-    let placeholder = (*role == Role::Timeout).then(|| quote!(queue = "timeout",));
-    Listener::parse(quote!(#placeholder #(#settings),*)).map_err(|error| error.with_span(attribute))
+    let Some(first) = settings.first() else { return Ok(parsed) };
+    if role == Role::Timeout {
+        settings.push(parse_quote!(queue = "timeout"));
+    } else if !settings.iter().any(|item| has_key(item, &["queue", "topic"])) {
+        let text = "expected a variant such as `Event::Paid`, `key`, `header`, `after_completion`, `restart_completed` or \
+                    `ignore_late`; the settings of a listener go in the attribute that has its `queue` or `topic`";
+        return Err(Error::custom(text).with_span(first));
+    }
+    parsed.listener = Some(parse_listener(&settings).map_err(|error| error.with_span(attribute))?);
+    Ok(parsed)
 }

@@ -1,6 +1,8 @@
 //! Implements `#[saga]`, which turns the methods of a state type into listeners.
 
 mod emit;
+mod inputs;
+mod invoke;
 mod method;
 mod options;
 mod sends;
@@ -10,7 +12,7 @@ use proc_macro2::TokenStream;
 use quote::quote;
 use syn::{ImplItem, ItemImpl};
 
-use self::method::{Method, Role, has_role};
+use self::method::{Method, has_role};
 use self::options::Options;
 use super::methods::check_block;
 use crate::argument::both;
@@ -22,25 +24,22 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream, has_sql: bool) 
         let error = Error::custom(text).write_errors();
         return quote!(#error #item);
     };
-    // The method bodies refer to these constants, so leaving them out would cause further errors.
-    let placeholders = if has_sql { emit::placeholder_timeouts(&block) } else { TokenStream::new() };
-    let expanded = expand_block(arguments, &mut block, has_sql).unwrap_or_else(|error| {
-        let error = error.write_errors();
-        quote!(#error #placeholders)
-    });
-    quote!(#block #expanded)
+    // The method bodies refer to these constants, so a saga with errors needs them too.
+    let timeouts = if has_sql { emit::timeout_constants(&block) } else { TokenStream::new() };
+    let expanded = expand_block(arguments, &mut block, has_sql).unwrap_or_else(Error::write_errors);
+    quote!(#block #expanded #timeouts)
 }
 
 fn expand_block(arguments: TokenStream, block: &mut ItemImpl, has_sql: bool) -> Result<TokenStream> {
     let options = Options::parse(arguments, &block.self_ty);
     let (options, ((), methods)) = both(options, both(check_block(block), parse_methods(block)))?;
-    check_methods(&options, &methods)?;
+    let inputs = inputs::group(&options, &methods)?;
     if !has_sql {
         return Err(Error::custom(
             "a saga needs a database; enable the Cargo feature `sqlite`, `postgres` or `mysql` of `corriere`",
         ));
     }
-    Ok(emit::saga(&block.self_ty, &options, &methods, &sends::destinations(block)))
+    Ok(emit::saga(&block.self_ty, &options, &inputs, &sends::destinations(block)))
 }
 
 fn parse_methods(block: &mut ItemImpl) -> Result<Vec<Method>> {
@@ -54,32 +53,6 @@ fn parse_methods(block: &mut ItemImpl) -> Result<Vec<Method>> {
         }
     }
     errors.finish_with(methods)
-}
-
-fn check_methods(options: &Options, methods: &[Method]) -> Result<()> {
-    let mut starts = methods.iter().filter(|method| method.role == Role::Start);
-    if starts.next().is_none() {
-        return Err(Error::custom(
-            "this saga never starts; add a `#[start(queue = …)]` method that returns `Self`",
-        ));
-    }
-    if let Some(second) = starts.next() {
-        let text =
-            "a saga has only one `#[start]` method; use `#[on]` here, whose messages wait for the start";
-        return Err(Error::custom(text).with_span(&second.function.name));
-    }
-    for method in methods.iter().filter(|method| method.role != Role::Timeout) {
-        let text = match method.correlation(options) {
-            None => "the saga has no key; add `key = FIELD` or `header = \"…\"` to `#[corriere::saga(…)]`",
-            Some(options::Correlation::Field(_)) if !method.has_payload_position() => {
-                "the key is a field of the payload; make the payload the first argument after `self`, or add \
-                 `header = \"…\"` to this method's attribute"
-            }
-            Some(_) => continue,
-        };
-        return Err(Error::custom(text).with_span(&method.function.name));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Follows the guide's procedure for restoring a cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::collections::{BTreeSet};
 
 use corriere_store::fs::Disk;
 

@@ -1,11 +1,11 @@
 //! Harness methods that crash and restart the broker and verify the recovered state.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::collections::{BTreeMap};
 
-use corriere_store::fs::CrashMode;
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::Message;
+use corriere_store::fs::CrashMode;
 use corriere_store::{DeliveryState, Durability, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};

@@ -1,16 +1,16 @@
 //! The state machine with a journal and temporary storage. Unlike the harness of the other crash tests, it does no
 //! work per step that grows with the number of messages.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
-use std::collections::{BTreeMap};
 
-use corriere_store::fs::CrashMode;
 use corriere_broker::machine::{Batch, ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::Dispatch;
 use corriere_core::{Destination, Message, RedeliveryPolicy, Timestamp};
+use corriere_store::fs::CrashMode;
 use corriere_store::{Completion, StoredId};
 
 use crate::crash::disk::{Disk, JournalDisk, SteppedStore};

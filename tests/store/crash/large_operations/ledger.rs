@@ -1,9 +1,9 @@
 //! What the clients may expect of each message, given the responses and deliveries that they have seen.
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
-use corriere_store::fs::CrashMode;
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
+use corriere_store::fs::CrashMode;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

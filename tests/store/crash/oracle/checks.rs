@@ -1,7 +1,7 @@
 //! Checks the recovered state against the responses that clients received.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::collections::{BTreeMap};
 
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};

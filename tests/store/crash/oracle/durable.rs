@@ -1,12 +1,12 @@
 //! Tracks durable subscriptions, and the copy of each topic message that every subscription should hold.
 
-use std::sync::Arc;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_broker::machine::RequestId;
 use corriere_core::provider::Dispatch;
 use corriere_core::{Destination, MessageId, Timestamp};
-use corriere_store::{SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use super::message::Event;
 use super::{

@@ -1,9 +1,11 @@
 //! Compares the recovered state with the store model.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::collections::{BTreeSet};
 
-use corriere_store::{DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction, StoredId};
+use corriere_store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction, StoredId,
+};
 
 use super::{ModelMessage, ModelQueue, Staged, StoreModel};
 

@@ -5,8 +5,8 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proptest::prelude::*;
 use corriere_store::{Addressee, Recipient};
+use proptest::prelude::*;
 
 use self::model::{Model, Staged};
 use self::steps::{Step, queue, steps, subscription, topic, transaction, xid};

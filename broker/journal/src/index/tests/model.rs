@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::Destination;
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason, StoreTransaction, StoredId, SubscriptionName};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason,
+    StoreTransaction, StoredId, SubscriptionName,
+};
 
 use super::SEGMENT_BYTES;
 use crate::format::change::{AppendMeta, Change};

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use corriere_core::Destination;
 use corriere_core::id::{ConnectionId, Xid};
-use proptest::prelude::*;
 use corriere_store::{RemoveReason, StoreTransaction, SubscriptionName};
+use proptest::prelude::*;
 
 /// One step of a randomly generated test. Ids come from small ranges, so that steps often refer to the same
 /// objects.

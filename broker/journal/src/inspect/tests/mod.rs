@@ -12,9 +12,12 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
-use serde_json::{Value as Json, json};
 use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
-use corriere_store::{Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered, RemoveReason, StoreOperation, StoreTransaction, StoredId};
+use corriere_store::{
+    Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered,
+    RemoveReason, StoreOperation, StoreTransaction, StoredId,
+};
+use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::{JournalOptions, JournalStore};

@@ -1,6 +1,6 @@
 //! Tests that write and sync errors are fatal to the store, and that a restart recovers all completed writes.
 
-use std::collections::{BTreeSet};
+use std::collections::BTreeSet;
 
 use corriere_store::fs::{Fault, Operation};
 

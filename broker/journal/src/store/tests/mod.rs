@@ -22,7 +22,9 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use corriere_store::fs::{CrashMode, SimFileSystem};
-use corriere_store::{Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName};
+use corriere_store::{
+    Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
+};
 
 use super::*;
 

@@ -1,0 +1,98 @@
+//! The properties of the messages that an instance sends to itself: its timeouts and the copies of its stored messages.
+
+use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_ID};
+use corriere_core::schedule::{CRON, DELAY, JOB_ID, ORIGINAL_JOB_ID, PERIOD, REPEAT};
+use corriere_core::{Message, Properties, Value};
+
+use crate::outbox::keys;
+
+const INSTANCE_KEY: &str = "corriereSagaKey";
+const METHOD: &str = "corriereSagaMethod";
+/// The id of one setting of a timeout.
+const TIMEOUT_ID: &str = "corriereSagaTimeout";
+/// The destination of the original of a copy.
+const SOURCE: &str = "corriereSagaSource";
+
+/// The recipient of a message that an instance has sent to itself.
+#[derive(Clone, Copy, Debug)]
+pub struct Envelope<'a> {
+    /// The stored key of the instance.
+    pub key: &'a str,
+    /// The name of the method.
+    pub method: &'a str,
+    /// The id of the timeout, if the message is one.
+    pub timeout_id: Option<&'a str>,
+}
+
+impl<'a> Envelope<'a> {
+    /// Returns the envelope of `message`, or `None` if somebody else has sent it.
+    #[must_use]
+    pub fn of(message: &'a Message) -> Option<Self> {
+        let text = |name| message.properties().get(name).and_then(Value::as_str);
+        Some(Self { key: text(INSTANCE_KEY)?, method: text(METHOD)?, timeout_id: text(TIMEOUT_ID) })
+    }
+}
+
+/// Prepares `message` for its return to `method` of the instance `key`.
+pub(super) fn address(message: &mut Message, key: &str, method: &str) {
+    let (original, reply_id) = (source(message), reply_correlation_id(message));
+    message.headers_mut().correlation_id = reply_id.map(Into::into);
+    let properties = message.properties_mut_unchecked();
+    // The broker has already acted on these properties. It would delay the copy, or drop it as a duplicate.
+    for property in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON, JOB_ID, ORIGINAL_JOB_ID] {
+        properties.remove(property);
+    }
+    properties.set_unchecked(INSTANCE_KEY, key.into());
+    properties.set_unchecked(METHOD, method.into());
+    if !original.is_empty() {
+        properties.set_unchecked(SOURCE, original.as_str().into());
+    }
+}
+
+/// Removes the envelope from a message that a method forwards, which another saga would mistake for its own.
+pub(super) fn strip(message: &mut Message) {
+    for property in [INSTANCE_KEY, METHOD, TIMEOUT_ID, SOURCE] {
+        message.properties_mut_unchecked().remove(property);
+    }
+}
+
+/// Creates a timeout message that has the headers of `cause`, except for those that describe its body or its delivery.
+pub(super) fn timeout(id: &str, json: String, cause: &Message) -> Message {
+    let mut message = Message::text(json);
+    for (name, value) in cause.properties().iter() {
+        let is_from_provider = name.starts_with("JMS") && name != GROUP_ID;
+        if !is_from_provider && ![Properties::CONTENT_TYPE, Properties::TYPE_NAME, SOURCE].contains(&name) {
+            message.properties_mut_unchecked().set_unchecked(name, value.clone());
+        }
+    }
+    message.properties_mut_unchecked().set_unchecked(TIMEOUT_ID, id.into());
+    let headers = message.headers_mut();
+    headers.correlation_id = reply_correlation_id(cause).map(Into::into);
+    headers.reply_to.clone_from(&cause.headers().reply_to);
+    headers.message_type.clone_from(&cause.headers().message_type);
+    message
+}
+
+/// Returns the correlation id for a copy of `message`. A requester may be waiting for the id of the original.
+fn reply_correlation_id(message: &Message) -> Option<String> {
+    let headers = message.headers();
+    match (&headers.correlation_id, &headers.reply_to) {
+        (Some(id), _) => Some(id.to_string()),
+        (None, Some(_)) => headers.jms_message_id(),
+        (None, None) => None,
+    }
+}
+
+/// Returns the deduplication key of `message`. It includes the destination, because a method with a wildcard or a list
+/// receives a copy of one send from each matching destination.
+pub(super) fn deduplication_key(message: &Message) -> Option<String> {
+    keys::message_key(message).map(|key| format!("{} {key}", source(message)))
+}
+
+/// Returns the destination from which `message` first reached its method. A copy can return through another.
+fn source(message: &Message) -> String {
+    match message.properties().get(SOURCE).and_then(Value::as_str) {
+        Some(source) => source.to_owned(),
+        None => keys::destination(message),
+    }
+}
