@@ -6,3 +6,5 @@
 
 mod chaos;
 mod endurance;
+#[cfg(unix)]
+mod order_service;

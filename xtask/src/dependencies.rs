@@ -42,10 +42,12 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
             violations.extend(feature_violations(package));
         }
     }
-    let tree = workspace.cargo("tree -p corriere --no-default-features --features sqlite -e normal --prefix none").read()?;
+    let tree = workspace
+        .cargo("tree -p corriere --no-default-features --features sqlite -e normal --prefix none")
+        .read()?;
     for (name, _) in parse_tree(&tree) {
         if [BROKER, JOURNAL].contains(&name) {
-        violations.push(format!("`{FACADE}` depends on `{name}` even without the `embedded` feature"));
+            violations.push(format!("`{FACADE}` depends on `{name}` even without the `embedded` feature"));
         }
     }
     report_violations("crates may depend only on lower layers", &violations)
@@ -59,17 +61,22 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" | "corriere-ui-tests" => (&[], &[]),
         STORE | TEMPLATES | NET => (&[CORE], &[]),
-BROKER | JOURNAL => (&[CORE, STORE], &[]),
+        BROKER | JOURNAL => (&[CORE, STORE], &[]),
         CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
         SQL => (&[CORE, STORE, TEMPLATES], &[JOURNAL]),
         ADMIN => (&[CORE, STORE, BROKER, NET], &[]),
-REPLICATION => (&[CORE, STORE, JOURNAL, NET], &[]),
+        REPLICATION => (&[CORE, STORE, JOURNAL, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
-            &[STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ, BRIDGE, DISCOVERY],
+            &[
+                STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ,
+                BRIDGE, DISCOVERY,
+            ],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[STORE, JOURNAL, BROKER, NET, ADMIN, SQL]),
-        "corriere-server" => (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION]),
+        "corriere-server" => {
+            (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION])
+        }
         "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {

@@ -114,6 +114,11 @@ pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     })
 }
 
+/// Installs PostgreSQL and RabbitMQ if they are missing.
+pub(crate) fn install_for_order_service(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| matches!(package, "postgresql" | "rabbitmq-server"))
+}
+
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
     let missing: Vec<_> = PACKAGES
         .iter()

@@ -93,6 +93,19 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         eprintln!("\n==> quotas with a backlog of a million messages");
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
         workspace.cargo_test().args(test).envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]).run()?;
+
+        eprintln!("\n==> order service with three sagas and 1,000 orders, seed {first_seed}");
+        interop::install_for_order_service(&workspace.shell)?;
+        let test = [
+            "--test=stress",
+            "--",
+            "--include-ignored",
+            "--nocapture",
+            "--test-threads=1",
+            "order_service::",
+        ];
+        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_ORDERS", 1_000.to_string())];
+        workspace.cargo_test().args(test).envs(env).run()?;
     }
 
     if chaos_minutes > 0 {

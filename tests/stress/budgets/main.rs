@@ -21,12 +21,12 @@ use corriere_broker::BrokerConfig;
 use corriere_core::DeliveryMode::{self, NonPersistent, Persistent};
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, JsonConverter};
 use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use tokio::sync::{Mutex, Semaphore};
-use corriere_store::{MemoryStore};
 
 use self::frame_counter::FrameCounter;
 

@@ -9,10 +9,10 @@ use corriere::prelude::*;
 use corriere_broker::BrokerConfig;
 use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::MemoryStore;
 use corriere_templates::JsonConverter;
 use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
-use corriere_store::{MemoryStore};
 
 use crate::frame_counter::FrameCounter;
 use crate::{MEASURING, MESSAGES, PAYLOAD_BYTES};

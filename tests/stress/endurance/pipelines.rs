@@ -7,10 +7,10 @@ use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere::prelude::*;
 use corriere_broker::{DestinationPolicy, FullPolicy};
 use corriere_core::{AcknowledgeMode, Clock, DestinationPattern};
+use corriere_store::MemoryStore;
 use corriere_templates::JsonConverter;
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection, vm_factory};
 use corriere_tests::client_helpers::{next, queue, text};
-use corriere_store::{MemoryStore};
 
 const MESSAGES: u32 = 600;
 

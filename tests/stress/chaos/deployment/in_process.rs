@@ -7,12 +7,12 @@ use std::time::Duration;
 use corriere::broker::Broker;
 use corriere::core::{Clock, RedeliveryPolicy};
 use corriere_broker::BrokerConfig;
-use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_store::fs::{CrashMode, SimFileSystem};
 use corriere_tests::fault_proxy::BrokerAddress;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use corriere_journal::{JournalOptions, JournalStore};
 
 use super::{Shutdown, check_conserved};
 use crate::chaos::broker_stats::{self, QueueStats};
