@@ -43,7 +43,7 @@ pub(super) async fn on_failure(shared: &Shared, invocation: &Invocation, mut fai
         (Custody::Exhausted, _) => failure.disposition = Disposition::DeadLetter,
         // Messages wait in the broker while the database is down, as they do in any other outage.
         (Custody::Broker, Disposition::Postpone { .. }) => {
-            shared.catch_up.fall_behind(shared.settings.clock.now())
+            shared.catch_up.fall_behind(shared.settings.clock.now());
         }
         (Custody::Broker, _) => {}
     }

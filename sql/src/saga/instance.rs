@@ -159,7 +159,8 @@ impl Instance {
     pub(super) async fn save(mut self, connection: &mut AnyConnection) -> sqlx::Result<bool> {
         self.send_next();
         let has_sent = self.changes.iter().any(|change| matches!(change, Change::Send(_)));
-        let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty();
+        // The row was inserted only to be locked, or nothing waits for the start any longer.
+        let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
         let (dialect, status) = (Any::dialect(connection), self.status().name());
         let (saga, key) = (self.saga.as_str(), self.key.as_str());
         for change in self.changes {

@@ -80,13 +80,12 @@ impl Calls<'_> {
         // An error about a missing field points at the payload that lacks it.
         let field = field.clone().into_iter().map(|token| at(token, ty.span()));
         let key_type = self.options.key_type.as_ref().map_or_else(|| quote!(_), ToTokens::to_token_stream);
-        let span = Span::call_site().located_at(ty.span());
-        let value =
-            quote_spanned!(span=> <#key_type as ::std::string::ToString>::to_string(&#payload #(#field)*));
+        let value = quote_spanned!(Span::call_site().located_at(ty.span())=> &#payload #(#field)*);
         quote! {
             let #key = {
                 let #payload: #checked = &#payload;
-                #value
+                let #key: &#key_type = #value;
+                ::std::string::ToString::to_string(#key)
             };
         }
     }
