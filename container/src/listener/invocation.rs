@@ -26,7 +26,7 @@ pub struct Invocation {
     /// Set if the handler is a method of a saga.
     #[cfg(feature = "sql")]
     pub(crate) saga: Option<Box<super::saga_context::SagaContext>>,
-    converter: Arc<dyn MessageConverter>,
+    pub(crate) converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
     /// The metadata of the handler argument that is currently being extracted.

@@ -31,7 +31,7 @@ mod valid;
 
 pub use batch::Batch;
 pub use blocking::call_blocking;
-pub use definition::{ListenerDef, ListenerRegistration};
+pub use definition::{ListenerDef, ListenerRegistration, SagaInput};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
 pub use error::{Disposition, IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};

@@ -1,79 +1,53 @@
-//! What an invocation knows about the saga method that it calls.
+//! What an invocation of a saga's listener knows in addition to that of another listener.
 
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message};
-use corriere_sql::saga::SagaStore;
-use corriere_sql::{Inbox, Outbox};
+use corriere_sql::Inbox;
 use corriere_templates::DestinationResolver;
 use parking_lot::Mutex;
 
-use crate::beans::{Bean, BeanRequest};
+use super::SagaInput;
 
-/// A method of a saga.
-#[derive(Debug)]
-pub struct SagaMethod {
-    /// The name of the method.
-    pub name: &'static str,
-    /// The messages that the method receives.
-    pub role: SagaRole,
-    /// The queue that only this method consumes, if it has one. Timeouts arrive there. So do the held messages of a
-    /// topic, because publishing them again would reach the other subscribers too.
-    pub own_queue: Option<&'static str>,
-}
-
-impl SagaMethod {
-    /// The beans that each method needs. Like an `Inbox` argument, it lists the outbox second.
-    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
-
-    pub(crate) fn own_queue(&self) -> Option<Destination> {
-        Destination::queue(self.own_queue?).ok()
-    }
-}
-
-/// The messages that a method receives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SagaRole {
-    /// `#[start]`
-    Start,
-    /// `#[on]`
-    Event,
-    /// `#[on(after_completion)]`
-    EventOrLate,
-    /// `#[timeout]`
-    Timeout,
-}
-
-/// What an invocation of a saga's listener knows in addition to that of another listener.
 #[derive(Debug)]
 pub(crate) struct SagaContext {
+    input: Option<SagaInput>,
     /// The listener's destination.
-    pub(crate) destination: Destination,
+    destination: Destination,
     pub(crate) resolver: Arc<dyn DestinationResolver>,
     /// The step's transaction, until the method takes it as an `Inbox` argument. The mutex is never locked. It
     /// exists only so that `Invocation` implements `Sync`.
     pub(crate) inbox: Mutex<Option<Inbox>>,
-    /// The instance that a failure of this invocation concerns.
-    pub(crate) target: Option<Target>,
+    /// The instance that a failure of this invocation concerns, once it has been locked.
+    pub(crate) target: Option<SagaTarget>,
 }
 
-#[derive(Debug)]
-pub(crate) struct Target {
-    pub(crate) store: Bean<SagaStore>,
-    pub(crate) saga: &'static str,
-    pub(crate) method: &'static SagaMethod,
+#[derive(Clone, Debug)]
+pub(crate) struct SagaTarget {
     pub(crate) key: String,
+    /// The name under which the inbox records the message.
+    pub(crate) route: String,
+    /// The name under which the history shows the message.
+    pub(crate) method: String,
+    /// Whether a method can take the message before the instance has started.
+    pub(crate) can_be_first: bool,
+    /// Whether no method could take the message, which is not a failure of the instance.
+    pub(crate) is_rejected: bool,
 }
 
 impl SagaContext {
-    pub(crate) fn new(destination: Destination, resolver: Arc<dyn DestinationResolver>) -> Self {
-        Self { destination, resolver, inbox: Mutex::default(), target: None }
+    pub(crate) fn new(
+        input: Option<SagaInput>,
+        destination: Destination,
+        resolver: Arc<dyn DestinationResolver>,
+    ) -> Self {
+        Self { input, destination, resolver, inbox: Mutex::default(), target: None }
     }
 
-    /// Returns the queue through which a held copy of `message` reaches `method` and nobody else.
-    pub(crate) fn return_queue(&self, method: &SagaMethod, message: &Message) -> Option<Destination> {
-        if self.destination.is_topic() {
-            return method.own_queue();
+    /// Returns the queue through which a stored copy of `message` reaches its method and nobody else.
+    pub(crate) fn return_queue(&self, message: &Message) -> Option<Destination> {
+        if let Some(SagaInput::Topic { return_queue }) = self.input {
+            return Destination::queue(return_queue).ok();
         }
         let queue = if self.destination.is_physical() {
             &self.destination
@@ -83,5 +57,13 @@ impl SagaContext {
             sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
         };
         Destination::queue(queue.name()).ok()
+    }
+
+    /// Returns the queue through which the timeout `method` of `saga` travels.
+    pub(crate) fn timeout_queue(&self, saga: &str, method: &str) -> Option<Destination> {
+        if self.input == Some(SagaInput::Only) {
+            return Destination::queue(self.destination.name()).ok();
+        }
+        Destination::queue(&format!("saga.{saga}.{method}")).ok()
     }
 }

@@ -23,8 +23,6 @@ use super::settlement::{SessionState, Settlement, release_for, report};
 use super::settler::{Finished, Settler};
 use super::shared::Shared;
 use super::{DeliveryOutcome, span};
-#[cfg(feature = "sql")]
-use crate::listener::saga_context::SagaContext;
 use crate::listener::{AckMode, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply};
 use crate::middleware::Next;
 
@@ -100,9 +98,7 @@ pub(super) async fn handle(
             .on_thread(busy.thread.clone());
     #[cfg(feature = "sql")]
     if shared.listener.saga.is_some() {
-        let settings = &shared.settings;
-        let resolver = Arc::clone(&settings.destination_resolver);
-        invocation.saga = Some(Box::new(SagaContext::new(settings.destination.clone(), resolver)));
+        invocation.saga = Some(super::saga_step::context(shared));
     }
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);
@@ -205,13 +201,17 @@ async fn call_and_settle(
         Err(error) => Err(error),
     };
     #[cfg(feature = "sql")]
+    if invocation.saga.is_some() && result.is_ok() {
+        Box::pin(super::saga_step::on_success(shared, invocation)).await;
+    }
+    #[cfg(feature = "sql")]
     let result = invocation.complete_inbox(result).await;
     Progress::Done(match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
             #[cfg(feature = "sql")]
-            Box::pin(invocation.record_saga_failure(failure.disposition, &failure.text)).await;
+            let failure = Box::pin(super::saga_step::on_failure(shared, invocation, failure)).await;
             Box::pin(fail(shared, session, delivery, failure)).await
         }
         (Err(error), _) => {

@@ -102,7 +102,7 @@ impl TestApp {
 
     /// Adds listeners that are started with the test application.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
-        self.listeners.extend(listeners);
+        self.listeners.extend(listeners.into_iter().flatten());
         self
     }
 

@@ -104,14 +104,16 @@ async fn store<DB: Driver>(
     staged: Result<(MessageId, Message), TemplateError>,
 ) -> Result<MessageId, TemplateError> {
     let (id, message) = staged?;
-    insert::<DB>(connection, message).await.map_err(|error| TemplateError::Outbox(error.into()))?;
+    insert::<DB>(connection, message, None).await.map_err(|error| TemplateError::Outbox(error.into()))?;
     Ok(id)
 }
 
-/// Inserts `message` into the outbox table. The caller must already have set its headers.
+/// Inserts `message` into the outbox table. The caller must already have set its headers. Messages without a
+/// group are published in order if they have the same destination and `sender`.
 pub(crate) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
+    sender: Option<&str>,
 ) -> sqlx::Result<()> {
     // No broker would accept the row, so it would block its message group forever.
     if let Some(destination) = &message.headers().destination
@@ -125,16 +127,16 @@ pub(crate) async fn insert<DB: Driver>(
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     if schedule.is_some() && !key.is_empty() {
         // The relay sends the message under a new id, but the application cancels it with this one.
-        message
-            .set_property(ORIGINAL_JOB_ID, key.as_str())
-            .map_err(|error| sqlx::Error::Encode(error.into()))?;
+        // The properties are read-only if a handler forwards the message that it received.
+        message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
     }
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
     let encoded = encode(&mut message, stable_key)?;
     let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
                      VALUES ({now}, ?, ?, ?, ?)";
-    let (destination, group) = (keys::bounded(keys::destination(&message)), keys::group_key(&message));
+    let (destination, group) =
+        (keys::bounded(keys::destination(&message)), keys::group_key(&message, sender));
     DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
 }
 

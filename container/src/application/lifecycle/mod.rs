@@ -1,6 +1,8 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+#[cfg(feature = "sql")]
+pub(crate) mod publishers;
 mod registrar;
 mod run;
 pub(crate) mod runtime;
@@ -45,6 +47,8 @@ use crate::observability::{Health, Monitor};
 /// ```
 #[derive(Debug)]
 pub struct Application {
+    #[cfg(feature = "sql")]
+    publishers: publishers::Publishers,
     // Field order is drop order: listeners, then the beans they use, then the broker.
     containers: ContainerSet,
     launcher: Arc<Launcher>,
@@ -269,6 +273,8 @@ impl Application {
     /// set.
     pub async fn stop(self) -> StopReport {
         self.monitor.set_stopping();
+        #[cfg(feature = "sql")]
+        self.publishers.stop();
         self.containers.seal();
         if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
             self.close_phase(phase);
@@ -312,6 +318,8 @@ impl Application {
             }
             report.abandoned.extend(container.stop().await.abandoned);
         }
+        #[cfg(feature = "sql")]
+        self.publishers.join().await;
         self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
         for template in self.beans.all::<JmsTemplate>().collect::<Vec<_>>() {
             // A broker that applies flow control can stop reading from the connection indefinitely.
@@ -370,6 +378,8 @@ mod tests {
         let broker = broker.expect("broker should start");
         let factory = ConnectionFactory::from_url(&format!("vm://{name}")).expect("valid URL");
         let app = Application {
+            #[cfg(feature = "sql")]
+            publishers: publishers::Publishers::default(),
             containers: ContainerSet::default(),
             launcher: Arc::default(),
             listeners: Vec::new(),
