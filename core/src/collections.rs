@@ -37,10 +37,25 @@ impl<K, V> LookupMap<K, V> {
     /// Removes the value of `key` in amortized constant time. The last entry takes its place.
     pub fn remove<Q: Hash + Equivalent<K> + ?Sized>(&mut self, key: &Q) -> Option<V> {
         let value = self.0.swap_remove(key)?;
+        self.shrink_if_sparse();
+        Some(value)
+    }
+
+    pub fn retain(&mut self, keep: impl FnMut(&K, &mut V) -> bool) {
+        self.0.retain(keep);
+        self.shrink_if_sparse();
+    }
+
+    /// Removes all entries, and frees the map's memory.
+    pub fn clear(&mut self) {
+        self.0 = IndexMap::with_hasher(self.0.hasher().clone());
+    }
+
+    /// Call this method after removing entries with a method of [`IndexMap`].
+    pub fn shrink_if_sparse(&mut self) {
         if let Some(capacity) = reduced_capacity(self.0.len(), self.0.capacity()) {
             self.0.shrink_to(capacity);
         }
-        Some(value)
     }
 
     pub fn into_values(self) -> indexmap::map::IntoValues<K, V> {

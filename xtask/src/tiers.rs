@@ -9,11 +9,11 @@ use xshell::Cmd;
 use crate::workspace::{Workspace, report_violations};
 
 /// The packages of the basic tier. A package whose unit tests depend on its optional features does not belong here.
+/// Nor does the broker, whose few unit tests compile it a second time. Its rules are tested in `tests/broker`.
 const BASIC_PACKAGES: &[&str] = &[
     "corriere-core",
     "corriere-store",
     "corriere-journal",
-    "corriere-broker",
     "corriere-config",
     "corriere-examples",
     INTEGRATION_TESTS,

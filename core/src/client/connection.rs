@@ -1,5 +1,6 @@
 //! Client connections to a broker.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -10,7 +11,6 @@ use tokio::runtime::Handle;
 
 use super::buffer::Sink;
 use super::{ConnectionFactory, SlowConsumer, validate_name};
-use crate::collections::LookupMap;
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
@@ -44,7 +44,7 @@ pub(super) struct ConnectionInner {
     provider: Arc<dyn ProviderConnection>,
     sink: Arc<Sink>,
     clock: Clock,
-    sessions: Mutex<LookupMap<SessionId, Weak<dyn ConnectionSession>>>,
+    sessions: Mutex<BTreeMap<SessionId, Weak<dyn ConnectionSession>>>,
     /// Whether the connection has started closing. No sessions can be created once this is set.
     closing: AtomicBool,
     closed: AtomicBool,

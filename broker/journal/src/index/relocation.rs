@@ -1,7 +1,9 @@
 //! Index support for journal compaction: finds the live records in a segment, and updates index entries after
 //! those records are copied.
 
-use corriere_core::collections::{LookupMap, LookupSet};
+use std::collections::BTreeSet;
+
+use corriere_core::collections::LookupMap;
 use corriere_store::StoreError;
 
 use super::Index;
@@ -70,10 +72,10 @@ impl Index {
     }
 
     /// Returns the LSN and length of each live message record in a segment.
-    pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<LookupSet<(Lsn, u32)>, StoreError> {
+    pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<BTreeSet<(Lsn, u32)>, StoreError> {
         let pages = self.pages().filter(|(_, page)| page.pins().any(|lsn| segment.contains(lsn)));
         let record = |(_, it): (_, super::Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
-        let mut records: LookupSet<_> = self.live().filter_map(record).collect();
+        let mut records: BTreeSet<_> = self.live().filter_map(record).collect();
         for key in pages.map(|(key, _)| key).collect::<Vec<_>>() {
             records.extend(self.paged(&[key])?.into_iter().filter_map(record));
         }

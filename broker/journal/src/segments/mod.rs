@@ -9,7 +9,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use corriere_core::collections::LookupMap;
 use corriere_store::StoredId;
 use corriere_store::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
 use parking_lot::Mutex;
@@ -87,7 +86,7 @@ struct State {
     next_spare: u64,
     /// Length of the checkpoint file in bytes. Tracked here because the store limit includes the checkpoint.
     checkpoint_bytes: u64,
-    large: LookupMap<StoredId, u64>,
+    large: BTreeMap<StoredId, u64>,
     /// The size of the last write rejected by the store limit: (number of new segments, bytes of large
     /// message files).
     last_rejected: Option<(usize, u64)>,

@@ -8,11 +8,10 @@
 //! if the transaction commits. Silently dropping the resend would lose the message if the transaction rolls
 //! back.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use corriere_core::MessageId;
-use corriere_core::collections::LookupMap;
 use corriere_store::producers::{RecentProducers, Sequences};
 use hashlink::DefaultHashBuilder;
 
@@ -33,7 +32,7 @@ pub(crate) struct DuplicateDetector {
     producers: RecentProducers<Sequences>,
     /// The sequence numbers of each producer's sends that are in doubt. A hash table of this size would stall the
     /// broker each time it grows.
-    in_doubt: LookupMap<Arc<str>, BTreeSet<u64>>,
+    in_doubt: BTreeMap<Arc<str>, BTreeSet<u64>>,
     /// The non-transacted messages that the store is currently writing. Each value lists the resends of that
     /// message that are waiting for the write to finish.
     storing: HashMap<MessageId, Vec<SendRequest>, DefaultHashBuilder>,

@@ -444,6 +444,7 @@ impl Clients {
             None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
         };
         let dispatched: Vec<_> = self.awaiting_dispatch.extract_if(.., |key, _| !is_waiting(key)).collect();
+        self.awaiting_dispatch.shrink_if_sparse();
         for (key, _) in &dispatched {
             // The consumer may have been closed while the request was waiting.
             let _ = self.update_credit(*key, ExplicitCredit::end_drain);

@@ -1,6 +1,6 @@
 //! The registry that owns all queues and topics and resolves their names.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
@@ -45,7 +45,7 @@ pub(crate) struct Destinations {
     has_send_limits: bool,
     queues: LinkedHashMap<QueueKey, Queue>,
     /// The topics are boxed because the nodes of a map with ascending keys are half empty.
-    topics: LookupMap<TopicKey, Box<Topic>>,
+    topics: BTreeMap<TopicKey, Box<Topic>>,
     /// The queues that hold scheduled messages.
     job_queues: BTreeSet<QueueKey>,
     /// The distinct policies, which the destinations share. The configuration limits their number.

@@ -517,8 +517,7 @@ impl Queue {
         if let Some(charge) = self.store_charges.remove(&position) {
             self.charged_bytes -= charge.amount();
             if self.store_charges.is_empty() {
-                // An emptied map keeps its last node.
-                self.store_charges = LookupMap::new();
+                self.store_charges.clear();
             }
         }
         self.shrink_if_empty();
