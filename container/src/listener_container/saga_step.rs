@@ -1,11 +1,13 @@
 //! What a worker does in addition for the listener of a saga.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::CauseKind;
 use corriere_sql::saga::Envelope;
 
+use super::ContainerState;
 use super::failure::Failure;
 use super::shared::Shared;
 use crate::listener::saga_context::SagaContext;
@@ -44,6 +46,10 @@ pub(super) async fn on_failure(shared: &Shared, invocation: &Invocation, mut fai
         // Messages wait in the broker while the database is down, as they do in any other outage.
         (Custody::Broker, Disposition::Postpone { .. }) => {
             shared.catch_up.fall_behind(shared.settings.clock.now());
+            // The consumer is about to close, so a delay would let later messages overtake this one.
+            if shared.state() != ContainerState::Running {
+                failure.disposition = Disposition::Postpone { delay: Duration::ZERO };
+            }
         }
         (Custody::Broker, _) => {}
     }

@@ -107,6 +107,10 @@ impl Settler {
         if !has_round_trip || shared.listener.batch || shared.settings.acknowledge == AckMode::Manual {
             return None;
         }
+        // A saga must record the outcome of each message before the message is acknowledged.
+        if shared.listener.saga.is_some() {
+            return None;
+        }
         // Such a worker waits for each message anyway. It must count as unavailable meanwhile, or the pool would not grow.
         if shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
             return None;

@@ -97,11 +97,6 @@ impl SagaCall {
         route: &'static SagaRoute,
         key: String,
     ) -> Result<Option<(Self, Saga<S>, Option<S>)>, ListenerError> {
-        // A copy has a new message id and user, either of which could have been the key.
-        let key = match Envelope::of(invocation.message()) {
-            Some(envelope) if envelope.method == route.name => envelope.key.to_owned(),
-            _ => key,
-        };
         let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
         // A long key has been replaced by its hash, which `Saga::key` must be able to return.
         canonical_key::<S>(call.step.instance.key())?;

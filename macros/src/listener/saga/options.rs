@@ -87,7 +87,14 @@ impl Correlation {
             );
         }
         let parsed = match meta.require_name_value().map(|pair| &pair.value) {
-            _ if meta.path().is_ident("header") => Self::Header(String::from_meta(meta)?),
+            _ if meta.path().is_ident("header") => {
+                let name = String::from_meta(meta)?;
+                if ["JMSMessageID", "JMSXUserID"].contains(&name.as_str()) {
+                    let text = "this header changes when the saga stores and resends a message; take the key from the payload or a property";
+                    return Err(Error::custom(text).with_span(meta));
+                }
+                Self::Header(name)
+            }
             Ok(Expr::Path(whole)) if whole.path.is_ident("self") => Self::Field(TokenStream::new()),
             Ok(field) if is_field(field) => Self::Field(quote!(.#field)),
             _ => {
