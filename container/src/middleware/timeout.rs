@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::Session;
+use corriere_core::client::BlockedTime;
 use tokio::time::{Instant, timeout_at};
 
 use super::layer::{Middleware, Next};
@@ -22,15 +23,17 @@ pub(crate) struct Timeout(pub(crate) Duration);
 #[async_trait]
 impl Middleware for Timeout {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let mut handler = pin!(next.run(invocation));
+        let blocked = BlockedTime::default();
+        let mut handler = pin!(blocked.measure(next.run(invocation)));
         let start = Instant::now();
         let Some(mut deadline) = start.checked_add(self.0) else { return handler.await };
         loop {
             if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {
                 return outcome;
             }
-            // A message must not fail because the reply or commit of an earlier message is blocked.
-            let used = Session::current().map_or(self.0, |session| session.handler_time(start));
+            // A message must not fail because its own send, or the output of an earlier message, is blocked.
+            let used = Session::current().map_or(start.elapsed(), |session| session.handler_time(start));
+            let used = used.saturating_sub(blocked.total());
             if used >= self.0 {
                 return Outcome::Failed(HandlerTimeout(self.0).into());
             }

@@ -18,6 +18,8 @@ mod url;
 pub use connection::Connection;
 pub use factory::ConnectionFactory;
 pub use names::validate_name;
+#[doc(hidden)]
+pub use session::BlockedTime;
 pub use session::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Input, ListenerFailure, Messages, Pipeline,
     Producer, QueueBrowser, Rejection, Release, SendCapture, SendOptions, Session, Step, XaSession,

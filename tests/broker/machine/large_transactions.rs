@@ -134,6 +134,26 @@ fn transaction_that_fills_a_limit_on_its_own_fails_without_waiting() {
 }
 
 #[test]
+fn transaction_that_can_never_fit_is_not_reported_as_back_pressure() {
+    let full_policy = corriere_broker::FullPolicy::Fail;
+    for (backlog, is_full) in [(0, false), (1, true)] {
+        let limits = DestinationLimits { max_messages: Some(2), full_policy, ..Default::default() };
+        let mut harness = Harness::with_config(limited(limits));
+        let (connection, orders) = (harness.connect(), queue("orders"));
+        for sequence in 1..=backlog {
+            harness.send(connection, message(&orders, sequence));
+        }
+        harness.begin(connection, 1);
+        for sequence in backlog + 1..=3 {
+            harness.send_in(connection, 1, message(&orders, sequence));
+        }
+        let commit = harness.commit(connection, 1);
+        let error = harness.outcome(commit).unwrap().as_ref().unwrap_err();
+        assert_eq!(error.is_full(), is_full, "{error}");
+    }
+}
+
+#[test]
 fn transaction_fails_without_waiting_when_it_has_filled_memory_and_temporary_storage() {
     let mut harness = spilling(DestinationLimits::default());
     let (connection, orders) = (harness.connect(), queue("orders"));

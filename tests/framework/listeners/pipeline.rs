@@ -660,6 +660,23 @@ async fn timeout_excludes_the_wait_for_earlier_replies() {
     assert!(reports[1].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
 }
 
+#[tokio::test]
+async fn timeout_excludes_the_wait_for_a_blocked_send_of_the_handler() {
+    let fixture = fixture_with(&["direct"]).await;
+    block_sends();
+    let configure = |settings: &mut ContainerSettings| settings.options.timeout = Some(secs(3600));
+    let _container = start_with(&fixture, sends_then_hangs::DEF, AckMode::Auto, configure).await;
+    wait_until("the send is blocked", has_blocked_send).await;
+    skip_time(secs(7200)).await;
+    unblock_sends();
+    assert_eq!(fixture.log.wait_for(2).await, ["direct", "confirmed"]);
+    assert_eq!(fixture.reports.outcomes(), []);
+
+    skip_time(secs(3601)).await;
+    let reports = fixture.reports.wait_for(1).await;
+    assert!(reports[0].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
+}
+
 /// When a connection is lost, the broker counts an attempt for every message that was reported as delivered.
 #[tokio::test]
 async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {

@@ -223,12 +223,18 @@ impl Machine {
 
     /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then pointless,
     /// because the transaction releases nothing before its commit, which waits for the send.
-    fn oversized_transaction(&self, number: u64, demand: &Demand, limit: Limit) -> Option<ProviderError> {
+    fn oversized_transaction(
+        &self,
+        number: u64,
+        demand: &Demand,
+        limit: Limit,
+        policy: FullPolicy,
+    ) -> Option<ProviderError> {
         let (blocked, _) = self.admission.memory_waiters().get(number)?;
         let key = blocked.transaction()?;
         let sends = self.transactions.get(&key)?.sends();
         let target = self.destinations.find(&demand.destination);
-        let allowed = |limit| allowance(limit, demand, FullPolicy::Block);
+        let allowed = |limit| allowance(limit, demand, policy);
         // Topic messages can leave memory once a later step has chosen their subscribers.
         let is_binding =
             self.transactions.is_binding_paused(&key) && self.timers.is_postponed(Timer::ResumeBinding);
@@ -290,7 +296,11 @@ impl Machine {
                 None => {}
                 Some(FullPolicy::Fail) => {
                     self.warn_full(&demand.destination, limit, "rejecting sends");
-                    self.fail_blocked_send(number);
+                    // A listener would retry a full destination forever, although this transaction can never fit.
+                    match self.oversized_transaction(number, &demand, limit, FullPolicy::Fail) {
+                        Some(error) => self.reject_blocked_send(number, &error),
+                        None => self.fail_blocked_send(number),
+                    }
                     return true;
                 }
                 Some(FullPolicy::DropOldest) if self.evict_for(&whole, limit) => {
@@ -300,7 +310,8 @@ impl Machine {
                     return true;
                 }
                 Some(_) => {
-                    if let Some(error) = self.oversized_transaction(number, &demand, limit) {
+                    if let Some(error) = self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
+                    {
                         self.warn_full(&demand.destination, limit, "rejecting a transaction");
                         self.reject_blocked_send(number, &error);
                         return true;

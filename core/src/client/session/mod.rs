@@ -3,6 +3,7 @@
 mod ack_batch;
 mod ack_policy;
 mod adaptive_prefetch;
+mod blocked_time;
 mod browser;
 mod capture;
 mod close;
@@ -47,6 +48,7 @@ use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt, RollbackReason};
 
 pub use crate::provider::AcknowledgeMode;
+pub use blocked_time::BlockedTime;
 pub use browser::QueueBrowser;
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};

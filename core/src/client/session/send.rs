@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::task::coop::consume_budget;
 
 use super::super::SendOptions;
+use super::blocked_time::PendingSend;
 use super::handler::is_in_handler;
 use super::pipeline::is_handling_rejection;
 use super::producer::{ProducerIdentity, set_send_headers};
@@ -122,6 +123,7 @@ impl SessionInner {
             Session::wait_for_earlier_messages().await?;
         }
         let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
+        let _pending = PendingSend::begin();
         match completion {
             Completion::Plain => drop(receipt.await?),
             Completion::OpensWindow(producer, bytes) => {

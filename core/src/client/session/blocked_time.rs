@@ -1,0 +1,73 @@
+//! Measures how long a handler's sends are blocked, so that back pressure does not count towards its timeout.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// A shorter wait is the normal cost of a send, so a handler that sends in an endless loop still times out.
+const MIN_BLOCKED_WAIT: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    static CURRENT: BlockedTime;
+}
+
+/// The time for which the sends of a future have waited for a full or unavailable broker.
+#[derive(Clone, Debug, Default)]
+pub struct BlockedTime(Arc<Mutex<Waits>>);
+
+#[derive(Debug, Default)]
+struct Waits {
+    pending_sends: usize,
+    /// When the broker last answered a send, or the first of the pending sends began.
+    since: Option<Instant>,
+    earlier: Duration,
+}
+
+impl BlockedTime {
+    /// Runs `future`, and measures the sends that it awaits.
+    pub fn measure<F: Future>(&self, future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self.clone(), future)
+    }
+
+    /// Returns the time so far, including a wait that has not ended.
+    #[must_use]
+    pub fn total(&self) -> Duration {
+        self.0.lock().total()
+    }
+}
+
+impl Waits {
+    fn total(&self) -> Duration {
+        match self.since.map(|since| since.elapsed()) {
+            Some(wait) if wait >= MIN_BLOCKED_WAIT => self.earlier + wait,
+            _ => self.earlier,
+        }
+    }
+}
+
+/// A send that waits for the broker until this value is dropped.
+pub(super) struct PendingSend(BlockedTime);
+
+impl PendingSend {
+    /// Returns `None` outside [`BlockedTime::measure`].
+    pub(super) fn begin() -> Option<Self> {
+        let time = CURRENT.try_with(BlockedTime::clone).ok()?;
+        {
+            let mut waits = time.0.lock();
+            waits.pending_sends += 1;
+            waits.since.get_or_insert_with(Instant::now);
+        }
+        Some(Self(time))
+    }
+}
+
+impl Drop for PendingSend {
+    fn drop(&mut self) {
+        let mut waits = self.0.0.lock();
+        waits.earlier = waits.total();
+        waits.pending_sends -= 1;
+        waits.since = if waits.pending_sends > 0 { Some(Instant::now()) } else { None };
+    }
+}
