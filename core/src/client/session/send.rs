@@ -267,7 +267,7 @@ impl Drop for SendGuard<'_> {
         }
         match self.destination {
             Some(destination) => {
-                self.mark_rollback_only(format!("a send to {destination} was dropped").as_str())
+                self.mark_rollback_only(format!("a send to {destination} was dropped").as_str());
             }
             None => self.mark_rollback_only("a send was dropped"),
         }
