@@ -4,8 +4,8 @@ use corriere_core::Destination;
 use corriere_core::client::validate_name;
 use corriere_core::provider::SubscriptionKind;
 
-use super::Planner;
 use super::factories::NamedFactory;
+use super::{Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig, Setting};
 use crate::listener::ListenerDef;
 
