@@ -48,7 +48,7 @@ async fn perform(action: Action, template: &JmsTemplate, call: &Recorder<'_>) ->
         Action::Forward => _ = template.convert_and_send_to("out", &call.output(true)).await?,
         Action::SendBatch => _ = template.to("out").convert_and_send_batch(&[call.output(true)]).await?,
         Action::SendDetached => {
-            _ = template.detached().convert_and_send_to("out", &call.output(false)).await?
+            _ = template.detached().convert_and_send_to("out", &call.output(false)).await?;
         }
         Action::Request => {
             // The scenario's clock runs fast.
