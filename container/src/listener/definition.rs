@@ -6,6 +6,7 @@ use std::panic::Location;
 
 use parking_lot::Mutex;
 
+use super::saga_input::SagaInput;
 use super::{BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadTypes};
 use crate::beans::{BeanArgument, BeanRequest};
 use crate::config::ListenerDefaults;
@@ -55,25 +56,6 @@ pub struct ListenerDef {
     /// A function that returns the members, if this is a group.
     #[doc(hidden)]
     pub members: Option<fn() -> Vec<Self>>,
-}
-
-/// What the destination of a listener is to its saga.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SagaInput {
-    /// The saga's only queue, which also carries its timeouts.
-    Only,
-    /// A queue of a saga whose timeouts have their own queues.
-    Queue,
-    /// A topic.
-    Topic {
-        /// The queue through which stored messages return, because the topic has other subscribers.
-        return_queue: &'static str,
-    },
-    /// The queue of a timeout, or the return queue of a topic.
-    Internal {
-        /// The name that the saga sends to.
-        queue: &'static str,
-    },
 }
 
 impl ListenerDef {

@@ -23,6 +23,7 @@ mod reply;
 pub mod returned;
 #[cfg(feature = "sql")]
 pub(crate) mod saga_context;
+mod saga_input;
 mod thread;
 #[cfg(feature = "sql")]
 mod unit_of_work;
@@ -31,7 +32,7 @@ mod valid;
 
 pub use batch::Batch;
 pub use blocking::call_blocking;
-pub use definition::{ListenerDef, ListenerRegistration, SagaInput};
+pub use definition::{ListenerDef, ListenerRegistration};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
 pub use error::{Disposition, IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};
@@ -45,6 +46,7 @@ pub use probe::{
     ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
 };
 pub use reply::{IntoReply, OutgoingReply, Reply};
+pub use saga_input::SagaInput;
 #[cfg(feature = "validation")]
 pub use valid::Valid;
 

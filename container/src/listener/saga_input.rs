@@ -1,0 +1,20 @@
+//! The ways in which a listener can feed a saga.
+
+/// What the destination of a listener is to its saga.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SagaInput {
+    /// The saga's only queue, which also carries its timeouts.
+    Only,
+    /// A queue of a saga whose timeouts have their own queues.
+    Queue,
+    /// A topic.
+    Topic {
+        /// The queue through which stored messages return, because the topic has other subscribers.
+        return_queue: &'static str,
+    },
+    /// The queue of a timeout, or the return queue of a topic.
+    Internal {
+        /// The name that the saga sends to.
+        queue: &'static str,
+    },
+}
