@@ -39,30 +39,6 @@ async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: Tes
 }
 
 #[test]
-fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_sender() {
-    let mut broker =
-        Program::start("corriere", ["broker", "--in-memory", "--admin=off", "--listen=tcp://127.0.0.1:0"]);
-    let url = format!("tcp://{}", broker.wait_for_line("Accepting clients on tcp://"));
-    let join = |user| {
-        let environment = [("CHAT_USER", user), ("CHAT_ROOM", "rust")];
-        let mut chat = Program::start_with(tempfile::tempdir().unwrap(), "chat", [&url], &environment);
-        chat.wait_for_line("joined rust");
-        chat
-    };
-    join("bob").wait();
-    let mut alice = join("alice");
-    alice.write_input("1\n2\n3\n4\n5\n");
-    assert_eq!(alice.wait().stdout, "");
-
-    let (mut alice, mut bob) = (join("alice"), join("bob"));
-    bob.wait_for_line("alice: 5");
-    bob.write_input("back again\n");
-    alice.wait_for_line("bob:");
-    assert_eq!(alice.wait().stdout, "bob: back again\n");
-    assert_eq!(bob.wait().stdout, "alice: 1\nalice: 2\nalice: 3\nalice: 4\nalice: 5\n");
-}
-
-#[test]
 fn chat_example_fails_if_the_user_name_is_missing_or_contains_a_quote() {
     for (environment, expected) in [(&[][..], "CHAT_USER"), (&[("CHAT_USER", "O'Neil")], "selector")] {
         let output = Program::start_with(tempfile::tempdir().unwrap(), "chat", [""; 0], environment).wait();

@@ -173,15 +173,16 @@ fn each_stage_of_a_backed_up_pipeline_leaves_room_for_the_next() {
 
 #[test]
 fn transaction_fails_if_it_sends_to_a_full_queue_under_the_fail_policy() {
-    let mut harness = max_messages(1, FullPolicy::Fail);
+    let mut harness = max_messages(2, FullPolicy::Fail);
     let (connection, orders) = (harness.connect(), queue("orders"));
+    harness.send(connection, message(&orders, 1));
     harness.begin(connection, 1);
-    let [_, rejected] = [1, 2].map(|n| harness.send_in(connection, 1, message(&orders, n)));
+    let [_, rejected] = [2, 3].map(|n| harness.send_in(connection, 1, message(&orders, n)));
     assert!(matches!(harness.outcome(rejected), Some(Err(error)) if error.is_resource_exhausted()));
     let commit = harness.commit(connection, 1);
     assert!(matches!(harness.outcome(commit), Some(Err(_))));
-    harness.send(connection, message(&orders, 3));
-    assert_eq!((harness.pending(&orders), harness.wake_at), (vec![3], None));
+    harness.send(connection, message(&orders, 4));
+    assert_eq!((harness.pending(&orders), harness.wake_at), (vec![1, 4], None));
 }
 
 #[test]

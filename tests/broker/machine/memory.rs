@@ -162,6 +162,7 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     assert_eq!(harness.outcome(sends[3]), None);
 }
 
+#[cfg(unix)]
 #[test]
 fn rollback_stays_fast_when_many_unrelated_sends_are_blocked() {
     let mut harness = with_memory_limit(1);
@@ -171,13 +172,14 @@ fn rollback_stays_fast_when_many_unrelated_sends_are_blocked() {
     for sequence in 2..=100_000 {
         harness.send(sender, message(&orders, sequence));
     }
-    // Scanning all blocked sends on each rollback would take 10^10 steps. Without scans this takes about a
-    // second.
-    let started = std::time::Instant::now();
+    // Scanning all blocked sends on each rollback would take 10^10 steps. The limit is on CPU time, which other
+    // processes do not use up.
+    let cpu_time = || Duration::from(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap());
+    let started = cpu_time();
     for transaction in 1..=100_000 {
         harness.begin(other, transaction);
         harness.roll_back(other, transaction);
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out at rollback {transaction}");
+        assert!(cpu_time() - started < Duration::from_secs(60), "timed out at rollback {transaction}");
     }
 }
 

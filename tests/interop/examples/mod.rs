@@ -10,6 +10,7 @@ mod expected;
 #[path = "../../examples/program.rs"]
 pub(crate) mod program;
 
+mod chat;
 mod checkout;
 mod network;
 mod rabbitmq;
@@ -18,4 +19,5 @@ mod standby;
 mod web_shop;
 
 /// The arguments of `cargo build` that select the programs that these tests run.
-const PROGRAMS: &[&str] = &["--example=order_pipeline", "--bin=checkout", "--bin=web_shop", "--bin=corriere"];
+const PROGRAMS: &[&str] =
+    &["--example=chat", "--example=order_pipeline", "--bin=checkout", "--bin=web_shop", "--bin=corriere"];
