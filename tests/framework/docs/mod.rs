@@ -1,5 +1,6 @@
 //! Checks the README and the user guide. Their Rust snippets are compiled by `tests/src/docs.rs`.
 
+mod outage_example;
 mod public_api;
 mod testing_example;
 #[allow(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
@@ -80,8 +81,11 @@ fn toml_snippets_are_valid_configuration() {
 /// The example in the guide's testing chapter is a `#[test]` function, which rustdoc does not run. This
 /// module therefore runs a copy, `testing_example.rs`, and this test keeps the copy in sync with the guide.
 #[test]
-fn code_block_in_the_testing_guide_is_identical_to_the_testing_example_file() {
-    assert_eq!(snippets("docs/guide/testing.md", "rust"), [include_str!("testing_example.rs")]);
+fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
+    assert_eq!(
+        snippets("docs/guide/testing.md", "rust"),
+        [include_str!("testing_example.rs"), include_str!("outage_example.rs")]
+    );
 }
 
 /// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tutorial_example.rs` is a copy of
