@@ -10,5 +10,7 @@ mod effects;
 mod journal;
 mod sync;
 
-// The write queue imports its payload types from these modules.
-use {journal as store, journal as submission};
+// The write queue imports its payload types from this crate and this module.
+extern crate self as corriere_store;
+use journal as submission;
+use journal::{Completion, Durability, StoreError, StoreTransaction};
