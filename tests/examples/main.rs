@@ -6,6 +6,7 @@
 mod dead_letters;
 mod expected;
 mod mail_server;
+#[allow(dead_code, reason = "shared with the `interop` binary")]
 mod program;
 
 mod failures;
