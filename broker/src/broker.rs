@@ -166,7 +166,7 @@ impl Broker {
     #[must_use]
     pub fn delayed(&self, destination: &Destination) -> u64 {
         let now = self.0.now();
-        self.0.query(|machine| machine.delayed(destination, now))
+        self.0.query(|machine| machine.delayed(destination, now.steady))
     }
 
     /// Returns the number of write batches that the store has not yet completed. If the result is zero, every

@@ -1,12 +1,20 @@
 //! Timestamps and the clock abstraction.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use tokio::sync::watch;
+
+/// How often a task that depends on the wall clock checks whether that clock has been set.
+const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The smallest change of the wall clock that is followed. Smaller ones may be errors of measurement.
+const MIN_STEP_MILLIS: u64 = 5;
+/// The smallest change of the wall clock that is logged and counted.
+const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
+
+static SYSTEM: LazyLock<SystemClock> = LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
 
 /// Milliseconds since 1970-01-01T00:00:00Z, as in `JMSTimestamp` and `JMSExpiration`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,30 +47,70 @@ impl fmt::Display for Timestamp {
     }
 }
 
+/// One reading of a [`Clock`], which converts between its steady time and its wall-clock time.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Moment {
+    /// The time of [`Clock::steady`].
+    pub steady: Timestamp,
+    /// How far the wall clock is ahead of the steady time. It changes only when the wall clock is set.
+    pub skew_millis: i64,
+}
+
+impl Moment {
+    /// Returns the time of [`Clock::now`].
+    #[inline]
+    #[must_use]
+    pub fn wall(self) -> Timestamp {
+        self.to_wall(self.steady)
+    }
+
+    /// Converts a steady time into a timestamp that can be stored or shown.
+    #[inline]
+    #[must_use]
+    pub fn to_wall(self, steady: Timestamp) -> Timestamp {
+        shift(steady, self.skew_millis)
+    }
+
+    /// Reverses [`Self::to_wall`].
+    #[inline]
+    #[must_use]
+    pub fn to_steady(self, wall: Timestamp) -> Timestamp {
+        shift(wall, -self.skew_millis)
+    }
+}
+
+impl From<Timestamp> for Moment {
+    /// Creates a reading of a clock that has never been set.
+    fn from(steady: Timestamp) -> Self {
+        Self { steady, skew_millis: 0 }
+    }
+}
+
+#[inline]
+fn shift(time: Timestamp, millis: i64) -> Timestamp {
+    // The largest value means "never" on both scales.
+    if time.0 == u64::MAX { time } else { Timestamp(time.0.saturating_add_signed(millis)) }
+}
+
 /// The time source for brokers, clients and listener containers. Clones share the same clock.
 ///
-/// [`Clock::system`] follows the wall clock but never goes backwards. [`Clock::manual`] moves only on
-/// [`Clock::advance`], so tests can skip redelivery delays without pausing tokio's clock.
+/// Use [`Clock::now`] for timestamps that are stored or sent, and [`Clock::steady`] to measure durations. The two
+/// agree until the machine's clock is set.
+///
+/// [`Clock::manual`] moves only on [`Clock::advance`], so tests can skip redelivery delays without pausing tokio's
+/// clock.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
 
 #[derive(Clone, Debug)]
 enum Source {
     System,
-    Manual(Arc<Manual>),
-}
-
-#[derive(Debug)]
-struct Manual {
-    now: Mutex<Timestamp>,
-    changes: watch::Sender<Timestamp>,
+    Manual(Arc<watch::Sender<Moment>>),
 }
 
 impl Clock {
-    /// Returns the system clock, which never goes backwards.
-    ///
-    /// If the wall clock jumps forwards, for example after the machine resumes from sleep, this clock jumps
-    /// too. Backward jumps are ignored so that they cannot delay timers.
+    /// Returns the system clock. It logs a warning when the machine's clock steps by a second or more.
     #[must_use]
     pub fn system() -> Self {
         Self(Source::System)
@@ -71,27 +119,50 @@ impl Clock {
     /// Creates a clock that stays at `start` until it is advanced.
     #[must_use]
     pub fn manual(start: Timestamp) -> Self {
-        Self(Source::Manual(Arc::new(Manual { now: Mutex::new(start), changes: watch::Sender::new(start) })))
+        Self(Source::Manual(Arc::new(watch::Sender::new(start.into()))))
     }
 
-    /// Returns the current time.
+    /// Returns the wall-clock time, which follows the corrections of the machine's clock in both directions.
     #[must_use]
     pub fn now(&self) -> Timestamp {
+        self.moment().wall()
+    }
+
+    /// Returns the time that the wall clock would show if it had not been set since this process started. It never
+    /// goes backwards, and has no meaning in another process.
+    #[must_use]
+    pub fn steady(&self) -> Timestamp {
+        self.moment().steady
+    }
+
+    /// Reads the steady time and the wall-clock time together.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moment(&self) -> Moment {
         match &self.0 {
-            Source::System => system_now(),
-            Source::Manual(manual) => *manual.now.lock(),
+            Source::System => SYSTEM.read(|| SYSTEM.started.elapsed(), system_time),
+            Source::Manual(manual) => *manual.borrow(),
         }
     }
 
     /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
-    /// than [`Clock::now`].
+    /// than [`Clock::steady`].
     #[doc(hidden)]
     #[must_use]
     pub fn monotonic(&self) -> Duration {
         match &self.0 {
-            Source::System => system_monotonic(),
-            Source::Manual(manual) => Duration::from_millis(manual.now.lock().0),
+            Source::System => SYSTEM.started.elapsed(),
+            Source::Manual(manual) => Duration::from_millis(manual.borrow().steady.0),
         }
+    }
+
+    /// Returns how often this process has seen the machine's clock step by a second or more.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn system_steps() -> u64 {
+        // A step is noticed only by reading the clock.
+        _ = Self::system().moment();
+        SYSTEM.steps.load(Ordering::Relaxed)
     }
 
     /// Advances a manual clock and wakes the tasks whose sleep has elapsed.
@@ -102,77 +173,119 @@ impl Clock {
         let Source::Manual(manual) = &self.0 else {
             panic!("only a manual clock can be advanced; this is the system clock");
         };
-        let now = {
-            let mut now = manual.now.lock();
-            *now = now.saturating_add(by);
-            *now
-        };
-        manual.changes.send_replace(now);
+        manual.send_modify(|now| now.steady = now.steady.saturating_add(by));
     }
 
-    /// Waits until this clock reaches `until`. Cancel safe.
+    /// Sets the wall-clock time of a manual clock, as an operator or NTP would. No time passes.
+    ///
+    /// # Panics
+    /// Panics if called on the system clock.
+    pub fn set(&self, time: Timestamp) {
+        let Source::Manual(manual) = &self.0 else {
+            panic!("only a manual clock can be set; this is the system clock");
+        };
+        manual.send_modify(|now| now.skew_millis = difference_millis(time.0, now.steady.0));
+    }
+
+    /// Waits until [`Clock::now`] reaches `until`. Notices a step of the clock within a second. Cancel safe.
     pub async fn sleep_until(&self, until: Timestamp) {
+        self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall())).await;
+    }
+
+    /// Waits until [`Clock::steady`] reaches `until`. Cancel safe.
+    pub async fn sleep_until_steady(&self, until: Timestamp) {
+        // Tokio limits the duration of a sleep.
+        self.wait(Duration::from_hours(24), |now| until.since(now.steady)).await;
+    }
+
+    /// Waits until the steady time reaches `until`, or the wall clock has been set after `since`. Cancel safe.
+    #[doc(hidden)]
+    pub async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
+        let remaining = |now: Moment| {
+            if now.skew_millis == since.skew_millis { until.since(now.steady) } else { Duration::ZERO }
+        };
+        self.wait(STEP_CHECK_INTERVAL, remaining).await;
+    }
+
+    /// Waits until `duration` has elapsed on this clock. Setting the clock has no effect on it. Cancel safe.
+    pub async fn sleep(&self, duration: Duration) {
+        self.sleep_until_steady(self.steady().saturating_add(duration)).await;
+    }
+
+    /// Waits until no time is `remaining`. Reads the system clock at least once per `interval`.
+    async fn wait(&self, interval: Duration, remaining: impl Fn(Moment) -> Duration) {
         match &self.0 {
             Source::System => loop {
-                let now = self.now();
-                if now >= until {
+                let remaining = remaining(self.moment());
+                if remaining.is_zero() {
                     return;
                 }
-                // Sleep at most a day at a time: tokio limits the duration, and the wall clock may jump.
-                tokio::time::sleep(until.since(now).min(Duration::from_hours(24))).await;
+                tokio::time::sleep(remaining.min(interval)).await;
             },
             Source::Manual(manual) => {
-                let mut changes = manual.changes.subscribe();
+                let mut changes = manual.subscribe();
                 // Cannot fail: `self` keeps the sender alive.
-                let _ = changes.wait_for(|now| *now >= until).await;
+                let _ = changes.wait_for(|now| remaining(*now).is_zero()).await;
             }
         }
     }
-
-    /// Waits until `duration` has elapsed on this clock. Cancel safe.
-    pub async fn sleep(&self, duration: Duration) {
-        self.sleep_until(self.now().saturating_add(duration)).await;
-    }
 }
 
-fn system_monotonic() -> Duration {
-    static START: OnceLock<Instant> = OnceLock::new();
-    START.get_or_init(Instant::now).elapsed()
+/// Derives both times from the monotonic clock, and reads the wall clock at most once per millisecond.
+struct SystemClock {
+    started: Instant,
+    /// The wall-clock time at `started`, since 1970.
+    origin: Duration,
+    skew_millis: AtomicI64,
+    /// The steady time at which `skew_millis` was last checked.
+    checked_at: AtomicU64,
+    steps: AtomicU64,
 }
 
-fn system_now() -> Timestamp {
-    static CLOCK: MonotonicWallClock = MonotonicWallClock::new();
-    CLOCK.read(system_monotonic(), || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-/// Wall-clock time that never goes backwards, computed as monotonic time plus an offset.
-struct MonotonicWallClock {
-    /// Largest observed offset of the wall clock from the monotonic clock, in nanoseconds.
-    offset: AtomicU64,
-    /// The monotonic time, in nanoseconds, at which to read the wall clock again and update `offset`.
-    next_measurement: AtomicU64,
-}
-
-impl MonotonicWallClock {
-    const fn new() -> Self {
-        Self { offset: AtomicU64::new(0), next_measurement: AtomicU64::new(0) }
+impl SystemClock {
+    fn new(started: Instant, origin: Duration) -> Self {
+        Self { started, origin, skew_millis: 0.into(), checked_at: 0.into(), steps: 0.into() }
     }
 
-    /// Returns the current time, computed as `monotonic` plus the wall clock's offset. The offset rarely
-    /// changes, so `wall` is called to read the wall clock at most once per millisecond.
-    fn read(&self, monotonic: Duration, wall: impl FnOnce() -> Duration) -> Timestamp {
-        const MILLISECOND: u64 = 1_000_000;
-        let monotonic = nanoseconds(monotonic);
-        if monotonic >= self.next_measurement.load(Ordering::Acquire) {
-            self.offset.fetch_max(nanoseconds(wall()).saturating_sub(monotonic), Ordering::Relaxed);
-            self.next_measurement.store(monotonic.saturating_add(MILLISECOND), Ordering::Release);
+    fn read(&self, mut elapsed: impl FnMut() -> Duration, wall: impl FnOnce() -> Duration) -> Moment {
+        let steady = milliseconds(self.origin + elapsed());
+        if steady > self.checked_at.load(Ordering::Relaxed) {
+            self.checked_at.store(steady, Ordering::Relaxed);
+            let known = self.skew_millis.load(Ordering::Relaxed);
+            // The wall clock is read between two steady times, so that a preempted thread does not see a step.
+            let wall = milliseconds(wall());
+            let after = milliseconds(self.origin + elapsed()).max(steady);
+            self.follow(known, known.clamp(difference_millis(wall, after), difference_millis(wall, steady)));
         }
-        Timestamp(monotonic.saturating_add(self.offset.load(Ordering::Relaxed)) / MILLISECOND)
+        Moment { steady: Timestamp(steady), skew_millis: self.skew_millis.load(Ordering::Relaxed) }
+    }
+
+    /// Changes the skew from `known` to `measured`, unless another thread has changed it.
+    fn follow(&self, known: i64, measured: i64) {
+        let step_millis = measured.abs_diff(known);
+        if step_millis < MIN_STEP_MILLIS {
+            return;
+        }
+        let changed =
+            self.skew_millis.compare_exchange(known, measured, Ordering::Relaxed, Ordering::Relaxed);
+        if changed.is_ok() && step_millis >= MIN_REPORTED_STEP_MILLIS {
+            self.steps.fetch_add(1, Ordering::Relaxed);
+            let direction = if measured > known { "forwards" } else { "backwards" };
+            tracing::warn!(
+                "the system clock stepped {direction} by {:?}; expiration and scheduled times follow it",
+                Duration::from_millis(step_millis)
+            );
+        }
     }
 }
 
-fn nanoseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+fn system_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+fn difference_millis(left: u64, right: u64) -> i64 {
+    let distance = i64::try_from(left.abs_diff(right)).unwrap_or(i64::MAX);
+    if left < right { -distance } else { distance }
 }
 
 fn milliseconds(duration: Duration) -> u64 {
@@ -204,15 +317,41 @@ mod tests {
     }
 
     #[test]
-    fn system_clock_follows_wall_clock_forwards_but_never_backwards() {
-        let clock = MonotonicWallClock::new();
-        let read = |monotonic: u64, wall: u64| {
-            clock.read(Duration::from_millis(monotonic), || Duration::from_millis(wall))
+    fn system_clock_follows_and_counts_steps_in_both_directions() {
+        let clock = SystemClock::new(Instant::now(), Duration::from_secs(7_200));
+        let read = |elapsed: u64, wall: u64| {
+            let now = clock.read(|| Duration::from_millis(elapsed), || Duration::from_millis(wall));
+            assert_eq!(now.steady, Timestamp(7_200_000 + elapsed));
+            now.wall()
         };
-        assert_eq!(read(0, 7_200_000), Timestamp(7_200_000));
-        assert_eq!(read(10, 3_600_010), Timestamp(7_200_010), "an hour back");
-        assert_eq!(read(20, 3_600_020), Timestamp(7_200_020), "at the same pace");
-        assert_eq!(read(30, 9_000_030), Timestamp(9_000_030), "forward");
+        assert_eq!(read(0, 7_200_001), Timestamp(7_200_000), "an error of measurement");
+        assert_eq!(read(10, 7_800_010), Timestamp(7_800_010), "ten minutes ahead");
+        assert_eq!(read(20, 7_200_020), Timestamp(7_200_020), "corrected");
+        assert_eq!(read(30, 3_600_030), Timestamp(3_600_030), "an hour back");
+        assert_eq!(clock.steps.into_inner(), 3);
+    }
+
+    #[test]
+    fn pause_between_two_readings_is_not_a_step() {
+        let clock = SystemClock::new(Instant::now(), Duration::from_secs(100));
+        let mut elapsed = [1, 9].into_iter().map(Duration::from_secs);
+        assert_eq!(clock.read(|| elapsed.next().unwrap(), || Duration::from_secs(105)).skew_millis, 0);
+    }
+
+    #[test]
+    fn setting_the_clock_ends_a_wait_for_a_time_but_not_for_a_duration() {
+        let clock = Clock::manual(Timestamp(10_000));
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        let mut duration = std::pin::pin!(clock.sleep(Duration::from_secs(5)));
+        let mut time = std::pin::pin!(clock.sleep_until(Timestamp(15_000)));
+        assert!(duration.as_mut().poll(&mut context).is_pending());
+        assert!(time.as_mut().poll(&mut context).is_pending());
+        clock.set(Timestamp(99_000));
+        assert!(duration.as_mut().poll(&mut context).is_pending());
+        assert!(time.poll(&mut context).is_ready());
+        clock.set(Timestamp(0));
+        clock.advance(Duration::from_secs(5));
+        assert!(duration.poll(&mut context).is_ready());
     }
 
     #[test]

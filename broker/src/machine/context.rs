@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use corriere_core::Timestamp;
+use corriere_core::time::Moment;
 
 use super::budget::WorkBudget;
 use super::ids::{ConsumerKey, QueueKey};
@@ -12,7 +13,7 @@ use super::queue::Queue;
 
 #[derive(Debug, Default)]
 pub(crate) struct StepContext {
-    now: Timestamp,
+    now: Moment,
     effects: Effects,
     budget: WorkBudget,
     /// Queues scheduled for dispatch because a message or consumer credit became available.
@@ -27,14 +28,24 @@ pub(crate) struct StepContext {
 }
 
 impl StepContext {
+    /// Returns the steady time, in which the machine measures durations. It must be converted before it is stored or
+    /// shown.
     pub(crate) fn now(&self) -> Timestamp {
+        self.now.steady
+    }
+
+    /// Returns the wall-clock time, for message headers, expiry and schedules. It can move backwards.
+    pub(crate) fn wall(&self) -> Timestamp {
+        self.now.wall()
+    }
+
+    pub(crate) fn moment(&self) -> Moment {
         self.now
     }
 
-    /// Advances the current time to `now`. Does nothing if `now` is earlier, so that time never moves
-    /// backwards.
-    pub(crate) fn advance_to(&mut self, now: Timestamp) {
-        self.now = self.now.max(now);
+    /// Sets the current time. The steady time never moves backwards.
+    pub(crate) fn advance_to(&mut self, now: Moment) {
+        self.now = Moment { steady: self.now.steady.max(now.steady), ..now };
     }
 
     pub(crate) fn effects(&mut self) -> &mut Effects {

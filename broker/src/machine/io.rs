@@ -182,7 +182,7 @@ pub struct Effects {
     pub confirmations: Vec<(RequestId, Result<Confirmation, ProviderError>)>,
     /// Responses to admin requests.
     pub admin_results: Vec<(RequestId, Result<OperationCounts, ProviderError>)>,
-    /// When the runtime must next send [`Input::Tick`], or `None` if no timer is set. This deadline
+    /// The steady time at which the runtime must next send [`Input::Tick`], or `None` if no timer is set. This deadline
     /// supersedes any deadline returned by an earlier step.
     pub wake_at: Option<Timestamp>,
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter};
 use corriere_core::quota::Charge;
+use corriere_core::time::Moment;
 use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
 use corriere_store::StoredId;
 use hashlink::DefaultHashBuilder;
@@ -161,19 +162,20 @@ impl Mailbox {
         self.offline_since?.0.checked_add(self.expiry_millis).map(Timestamp)
     }
 
-    pub(crate) fn lifetime_record(&self) -> Message {
+    pub(crate) fn lifetime_record(&self, now: Moment) -> Message {
         let mut record = Message::new(Body::Empty);
         set_number(&mut record, "expiry", self.expiry_millis);
         if let Some(since) = self.offline_since {
-            set_number(&mut record, "offlineSince", since.0);
+            set_number(&mut record, "offlineSince", now.to_wall(since).0);
         }
         record
     }
 
     /// Applies a [`Self::lifetime_record`]. A connection that was open at a crash has ended `now`.
-    pub(crate) fn recover_lifetime(&mut self, record: &Message, now: Timestamp) {
+    pub(crate) fn recover_lifetime(&mut self, record: &Message, now: Moment) {
         self.expiry_millis = number_in(record, "expiry").unwrap_or(u64::MAX);
-        self.offline_since = Some(number_in(record, "offlineSince").map_or(now, Timestamp));
+        let since = number_in(record, "offlineSince").map_or(now.wall(), Timestamp);
+        self.offline_since = Some(now.to_steady(since));
     }
 
     pub(crate) fn filters(&self) -> impl Iterator<Item = &Filter> {

@@ -42,7 +42,8 @@ use crate::status::subscriptions::DurableSubscription;
 ///    the effects of any later step.
 /// 3. When an I/O effect completes, pass its result to the machine as listed below. Other inputs may be
 ///    processed in the meantime.
-/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has returned a new wake-up time.
+/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has returned a new wake-up time. Also
+///    send it when the wall clock has been set.
 ///
 /// The machine expects these I/O results:
 ///

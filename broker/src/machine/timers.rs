@@ -4,10 +4,13 @@ use std::collections::{BTreeSet, VecDeque};
 
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupSet;
+use corriere_core::time::Moment;
 
 use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
 
 /// A timed event. Timers with the same due time fire in variant order.
+///
+/// `Expiry`, `PageExpiry` and `Job` are due at a wall-clock time, and the others at a steady time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Timer {
     /// Times out a blocked send, identified by its arrival sequence number.
@@ -15,8 +18,10 @@ pub(crate) enum Timer {
     Expiry(EntryKey),
     /// Checks the queue for expired messages whose entries are not in memory.
     PageExpiry(QueueKey),
-    /// A message's redelivery delay ends, or a recurring scheduled message is due again.
+    /// A message's redelivery delay ends.
     Redelivery(EntryKey),
+    /// A scheduled message may be due again.
+    Job(EntryKey),
     /// Retries moving messages to a dead-letter queue after the store rejected the earlier write.
     RetryDeadLetters,
     /// Continues that retry after it yielded to other work.
@@ -63,12 +68,31 @@ pub(crate) enum Timer {
     DeleteGroups,
 }
 
+/// The timers that follow one clock.
 #[derive(Debug, Default)]
-pub(crate) struct Timers {
+struct Timeline {
     timed: BTreeSet<(Timestamp, Timer)>,
     /// The timers of single messages. Any number of them can be due at once, so they are kept apart from the
     /// other timers, which must not wait for them.
     message_timers: BTreeSet<(Timestamp, Timer)>,
+}
+
+impl Timeline {
+    /// Returns the earliest timer, ignoring the message timers if they are paused.
+    fn first(&self, is_paused: bool) -> Option<(Timestamp, Timer)> {
+        let message_timer = if is_paused { None } else { self.message_timers.first() };
+        self.timed.first().into_iter().chain(message_timer).min().copied()
+    }
+
+    fn has_due_message_timer(&self, time: Timestamp) -> bool {
+        self.message_timers.first().is_some_and(|(due, _)| *due <= time)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Timers {
+    steady: Timeline,
+    wall: Timeline,
     /// Whether message timers that are due are waiting for a later step's budget.
     is_paused: bool,
     /// The postponed work in first-in, first-out order, so that expensive work cannot starve the rest.
@@ -88,33 +112,41 @@ impl Timers {
 
     fn set_of(&mut self, timer: Timer) -> &mut BTreeSet<(Timestamp, Timer)> {
         match timer {
+            Timer::Expiry(_) | Timer::Job(_) => &mut self.wall.message_timers,
+            Timer::PageExpiry(_) => &mut self.wall.timed,
             Timer::SendTimeout(_)
-            | Timer::Expiry(_)
             | Timer::Redelivery(_)
             | Timer::Will(_)
             | Timer::ReplayRetained(_)
-            | Timer::MailboxExpiry(_) => &mut self.message_timers,
-            _ => &mut self.timed,
+            | Timer::MailboxExpiry(_) => &mut self.steady.message_timers,
+            _ => &mut self.steady.timed,
         }
     }
 
-    /// Returns the time at which the machine needs its next tick.
-    pub(crate) fn wake_at(&self, now: Timestamp) -> Option<Timestamp> {
+    /// Makes every job timer due by the wall-clock time `now`, so that its job checks its delivery time again.
+    pub(crate) fn bring_jobs_forward(&mut self, now: Timestamp) {
+        let timers = &mut self.wall.message_timers;
+        let jobs: Vec<_> = timers.extract_if(.., |(_, timer)| matches!(timer, Timer::Job(_))).collect();
+        timers.extend(jobs.into_iter().map(|(due, timer)| (due.min(now), timer)));
+    }
+
+    /// Returns the steady time at which the machine needs its next tick.
+    pub(crate) fn wake_at(&self, now: Moment) -> Option<Timestamp> {
         if self.is_paused || !self.postponed.is_empty() {
-            return Some(now);
+            return Some(now.steady);
         }
-        self.first().map(|(due, _)| due)
+        self.first(now).map(|(due, _)| due)
     }
 
-    /// Returns the earliest timer that is not paused.
-    fn first(&self) -> Option<(Timestamp, Timer)> {
-        let message_timer = if self.is_paused { None } else { self.message_timers.first() };
-        self.timed.first().into_iter().chain(message_timer).min().copied()
+    /// Returns the earliest timer that is not paused, and the steady time at which it is due.
+    fn first(&self, now: Moment) -> Option<(Timestamp, Timer)> {
+        let wall = self.wall.first(self.is_paused).map(|(due, timer)| (now.to_steady(due), timer));
+        self.steady.first(self.is_paused).into_iter().chain(wall).min()
     }
 
-    pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<Timer> {
-        let (due, timer) = self.first()?;
-        if due > now {
+    pub(crate) fn pop_due(&mut self, now: Moment) -> Option<Timer> {
+        let (due, timer) = self.first(now)?;
+        if due > now.steady {
             return None;
         }
         self.set_of(timer).pop_first();
@@ -122,17 +154,18 @@ impl Timers {
     }
 
     /// Holds back the message timers until [`Self::resume_message_timers`], if any of them is due.
-    pub(crate) fn pause_message_timers(&mut self, now: Timestamp) {
-        self.is_paused = self.message_timers.first().is_some_and(|(due, _)| *due <= now);
+    pub(crate) fn pause_message_timers(&mut self, now: Moment) {
+        self.is_paused =
+            self.steady.has_due_message_timer(now.steady) || self.wall.has_due_message_timer(now.wall());
     }
 
     pub(crate) fn resume_message_timers(&mut self) {
         self.is_paused = false;
     }
 
-    /// Returns whether a message timer that was due at or before `time` is being held back.
+    /// Returns whether an expiry or a job that was due at or before the wall-clock `time` is being held back.
     pub(crate) fn is_holding_back(&self, time: Timestamp) -> bool {
-        self.is_paused && self.message_timers.first().is_some_and(|(due, _)| *due <= time)
+        self.is_paused && self.wall.has_due_message_timer(time)
     }
 
     /// Fires `timer` in a later step, after the work that was postponed earlier.

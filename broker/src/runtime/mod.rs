@@ -27,7 +27,8 @@ use std::thread;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
 use corriere_core::quota::Ledger;
-use corriere_core::{Clock, Destination, Message, Timestamp};
+use corriere_core::time::Moment;
+use corriere_core::{Clock, Destination, Message};
 use corriere_store::{
     Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
     ScanRange, StoreError, StoreEvent, StoredId,
@@ -108,7 +109,7 @@ impl BrokerRuntime {
         let spill = start_spill_store(&mut config);
         let send_timeout = config.send_timeout;
         let schedule_guard = config.schedule_guard.clone();
-        let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
+        let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.moment());
         if duplicate_ids.is_some() {
             machine.await_duplicate_ids();
         }
@@ -240,10 +241,10 @@ impl BrokerRuntime {
 
     /// Applies an input to the state machine and queues its effects. Does nothing if the broker has stopped.
     fn step(&self, state: &mut State, input: Input) {
-        self.step_at(state, self.clock.now(), input);
+        self.step_at(state, self.clock.moment(), input);
     }
 
-    fn step_at(&self, state: &mut State, now: Timestamp, input: Input) {
+    fn step_at(&self, state: &mut State, now: Moment, input: Input) {
         if state.stopped.is_some() {
             return;
         }
@@ -271,8 +272,8 @@ impl BrokerRuntime {
         self.clock.clone()
     }
 
-    pub(crate) fn now(&self) -> Timestamp {
-        self.clock.now()
+    pub(crate) fn now(&self) -> Moment {
+        self.clock.moment()
     }
 
     /// Passes the state machine to `read`, which runs under the broker lock.
@@ -323,7 +324,7 @@ impl BrokerRuntime {
             return Receipt::ready(Err(error));
         }
         let request_id = state.next_request_id();
-        let now = self.clock.now();
+        let now = self.clock.moment();
         let (receipt, input) = if completes_immediately(&command) {
             let span = step_span();
             let result =
@@ -344,7 +345,7 @@ impl BrokerRuntime {
                 Err(panic) => return Receipt::ready(Err(self.fail_after_panic(&mut state, &panic))),
             }
         } else {
-            let receipt = state.pending.insert(connection, request_id, &command, now);
+            let receipt = state.pending.insert(connection, request_id, &command, now.steady);
             (receipt, Input::Command { connection, request_id, command })
         };
         // The machine and `pending` must compute the same deadline for a send.

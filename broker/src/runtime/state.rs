@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
+use corriere_core::time::Moment;
 use corriere_store::{StoreError, WriteBatch};
 use hashlink::LinkedHashMap;
 
@@ -40,6 +41,8 @@ pub(super) struct State {
     /// Time of the latest warning for each kind of rejected request.
     warned_at: LookupMap<Warning, Timestamp>,
     /// The time at which the state machine's next timer is due.
+    /// The reading of the clock from which `wake_at` was computed.
+    pub(super) last_step: Moment,
     pub(super) wake_at: Option<Timestamp>,
     pub(super) timer_deadline: Option<Timestamp>,
     /// The error returned to callers after the broker has stopped.
@@ -85,6 +88,7 @@ impl State {
             last_connection: 0,
             last_request_id: 0,
             warned_at: LookupMap::new(),
+            last_step: Moment::default(),
             wake_at: None,
             timer_deadline: None,
             stopped: None,
@@ -165,7 +169,7 @@ impl State {
         RequestId(self.last_request_id)
     }
 
-    pub(super) fn step(&mut self, now: Timestamp, input: Input) {
+    pub(super) fn step(&mut self, now: Moment, input: Input) {
         let effects = if self.completed.is_empty() {
             self.machine.step(now, input)
         } else {
@@ -173,7 +177,8 @@ impl State {
             self.machine.step_all(now, completed.chain([input]))
         };
         self.deferred_sends = 0;
-        self.queue_effects(effects, now);
+        self.last_step = now;
+        self.queue_effects(effects, now.steady);
     }
 
     pub(super) fn queue_effects(&mut self, effects: Effects, now: Timestamp) {

@@ -13,7 +13,7 @@ impl BrokerRuntime {
     /// Runs the timer task until the broker stops or is dropped.
     pub(crate) async fn run_timer(weak_self: Weak<Self>) {
         while let Some(runtime) = weak_self.upgrade() {
-            let (deadline, has_leftovers) = {
+            let (deadline, last_step, has_leftovers) = {
                 let mut state = runtime.lock();
                 if state.deferred_sends > 0 {
                     runtime.step(&mut state, Input::Tick);
@@ -23,7 +23,8 @@ impl BrokerRuntime {
                     return;
                 }
                 state.timer_deadline = state.wake_at.filter(|_| state.stopped.is_none());
-                (state.timer_deadline, state.work.executor().is_none() && !state.work.pending.is_empty())
+                let has_leftovers = state.work.executor().is_none() && !state.work.pending.is_empty();
+                (state.timer_deadline, state.last_step, has_leftovers)
             };
             let (wakeup, clock) = (Arc::clone(&runtime.timer_wakeup), runtime.clock());
             // A sleeping task must not keep the broker alive.
@@ -39,7 +40,7 @@ impl BrokerRuntime {
                 None => wakeup.notified().await,
                 Some(deadline) => tokio::select! {
                     () = wakeup.notified() => {}
-                    () = clock.sleep_until(deadline) => {
+                    () = clock.sleep_until_steady_or_set(deadline, last_step) => {
                         Self::post_to(&weak_self, Input::Tick);
                         // During a long scan, the next deadline is already due.
                         yield_now().await;

@@ -17,7 +17,7 @@ pub(crate) struct CatchUp(Mutex<Option<Behind>>);
 
 #[derive(Debug)]
 struct Behind {
-    /// The last time at which the listener could not receive.
+    /// The last steady time at which the listener could not receive.
     since: Timestamp,
     idle_samples: u32,
 }

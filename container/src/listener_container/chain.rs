@@ -60,7 +60,7 @@ impl Chain {
     pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses
-            .filter(|pause| clock.now() < pause.until)
+            .filter(|pause| clock.steady() < pause.until)
             .max_by_key(|pause| (pause.fault.is_some(), pause.until))
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn context(shared: &Shared) -> Box<SagaContext> {
 
 /// Runs after the middleware has succeeded, and before the commit.
 pub(super) async fn on_success(shared: &Shared, invocation: &mut Invocation) {
-    shared.catch_up.reach(invocation.message().headers().timestamp);
+    shared.catch_up.reach(shared.settings.clock.moment().to_steady(invocation.message().headers().timestamp));
     // Middleware can succeed without a step. The instance would wait for its own message forever.
     if !invocation.has_transaction() && Envelope::of(invocation.message()).is_some() {
         invocation.roll_back_inbox();
@@ -45,7 +45,7 @@ pub(super) async fn on_failure(shared: &Shared, invocation: &Invocation, mut fai
         (Custody::Exhausted, _) => failure.disposition = Disposition::DeadLetter,
         // Messages wait in the broker while the database is down, as they do in any other outage.
         (Custody::Broker, Disposition::Postpone { .. }) => {
-            shared.catch_up.fall_behind(shared.settings.clock.now());
+            shared.catch_up.fall_behind(shared.settings.clock.steady());
             // The consumer is about to close, so a delay would let later messages overtake this one.
             if shared.state() != ContainerState::Running {
                 failure.disposition = Disposition::Postpone { delay: Duration::ZERO };

@@ -74,7 +74,7 @@ impl Shared {
             connector,
             counters: Counters::default(),
             #[cfg(feature = "sql")]
-            catch_up: super::catch_up::CatchUp::new(settings.clock.now()),
+            catch_up: super::catch_up::CatchUp::new(settings.clock.steady()),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),

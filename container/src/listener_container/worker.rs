@@ -193,7 +193,7 @@ impl ReceiveLoop<'_> {
         }
         let end_of_pause = async {
             match pause {
-                Some(pause) => settings.clock.sleep_until(pause.until).await,
+                Some(pause) => settings.clock.sleep_until_steady(pause.until).await,
                 None => pending().await,
             }
         };

@@ -53,7 +53,7 @@ impl CircuitBreaker {
         let mut state = self.state.lock();
         match *state {
             // This invocation started before the circuit opened, so it is not a trial.
-            State::Open { until, .. } if self.clock.now() < until => return,
+            State::Open { until, .. } if self.clock.steady() < until => return,
             State::Open { .. } => tracing::info!(listener, "circuit breaker closed"),
             State::Closed { .. } => {}
         }
@@ -63,7 +63,7 @@ impl CircuitBreaker {
     /// Records a handler failure. Returns `Some(delay)` if the message should be redelivered after `delay`
     /// without counting towards its redelivery limit. Returns `None` if normal failure handling applies.
     fn on_failure(&self, listener: &str) -> Option<Duration> {
-        let now = self.clock.now();
+        let now = self.clock.steady();
         let until = now.saturating_add(self.open_for);
         let mut state = self.state.lock();
         match *state {

@@ -62,7 +62,7 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 /// A period during which a listener receives no messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pause {
-    /// The end of the pause, according to the application's clock.
+    /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the application's clock.
     pub until: Timestamp,
     /// A description of the fault that caused the pause, or `None` for normal throttling. If a fault is
     /// given, the container shows the description in its status. A queue listener also releases its

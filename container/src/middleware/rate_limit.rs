@@ -30,7 +30,7 @@ impl RateLimit {
     /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
     /// slot begins.
     fn reserve(&self, messages: usize) -> Duration {
-        let now = self.clock.now();
+        let now = self.clock.steady();
         let elapsed = now.since(Timestamp(0));
         let mut next_slot = self.next_slot.lock();
         let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE { elapsed } else { *next_slot };

@@ -42,7 +42,7 @@ impl RunningTestApp {
             if container.is_receiving() {
                 container.catch_up().reach(Timestamp(u64::MAX));
             } else {
-                container.catch_up().fall_behind(self.clock().now());
+                container.catch_up().fall_behind(self.clock().steady());
             }
         }
         let stores: Vec<_> = self.application().beans().all::<SagaStore>().collect();

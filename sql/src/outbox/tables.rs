@@ -35,8 +35,11 @@ const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// The SQL fragment that selects the rows that can be published now. A row that is waiting for a retry blocks
 /// only the rows in the same message group.
-const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at <= {now} AND (message_group = '' OR NOT EXISTS \
-    (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group AND b.retry_at > {now}))";
+///
+/// No retry is delayed for more than a minute, so a later time was written before the database's clock was set back.
+const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
+    AND (message_group = '' OR NOT EXISTS (SELECT 1 FROM corriere_outbox b \
+    WHERE b.message_group = o.message_group AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000))";
 
 /// The backlog of an outbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,9 +96,12 @@ impl Tables {
     ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
         let mut connection = self.pool.acquire().await?;
         let acquire = "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {now} + ? \
-                       WHERE holder = ? OR expires_at < {now}";
-        let acquire =
-            sqlx::query(self.dialect.sql(acquire)).bind(&self.holder).bind(millis(lease)).bind(&self.holder);
+                       WHERE holder = ? OR expires_at NOT BETWEEN {now} AND {now} + ?";
+        let acquire = sqlx::query(self.dialect.sql(acquire))
+            .bind(&self.holder)
+            .bind(millis(lease))
+            .bind(&self.holder)
+            .bind(max_lease_millis(lease));
         if acquire.execute(&mut *connection).await?.rows_affected() == 0 {
             return Ok(None);
         }
@@ -159,9 +165,13 @@ impl Tables {
 
     /// Returns the expiry time of the relay lease, or `None` if no relay is publishing. The time changes with each
     /// batch.
-    pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
-        let select = "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at >= {now}";
-        sqlx::query_scalar(self.dialect.sql(select)).fetch_optional(&self.pool).await
+    pub(super) async fn current_lease(&self, lease: Duration) -> sqlx::Result<Option<i64>> {
+        let select =
+            "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
+        sqlx::query_scalar(self.dialect.sql(select))
+            .bind(max_lease_millis(lease))
+            .fetch_optional(&self.pool)
+            .await
     }
 
     fn delete_statement(&self, ids: &[i64]) -> String {
@@ -229,6 +239,12 @@ fn row_limit(average_size: usize) -> usize {
 }
 
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
+/// Returns the longest time that a valid relay lease can have left. A lease with more was taken before the database's
+/// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
+fn max_lease_millis(lease: Duration) -> i64 {
+    millis(lease.saturating_add(Duration::from_secs(60)))
+}
+
 fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
 }

@@ -33,8 +33,8 @@ impl Relay {
             }
         }
         // A relay in any process may have read the row already. It holds the lease until it has published the row.
-        if is_deleted && let Some(lease) = self.tables.current_lease().await? {
-            while self.tables.current_lease().await? == Some(lease) {
+        if is_deleted && let Some(lease) = self.tables.current_lease(self.options.lease).await? {
+            while self.tables.current_lease(self.options.lease).await? == Some(lease) {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;
             }
         }

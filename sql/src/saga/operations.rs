@@ -50,7 +50,7 @@ impl SagaStore {
     /// Fails if the database is unavailable.
     pub async fn counts(&self, saga: &str) -> sqlx::Result<Vec<InstanceCount>> {
         let mut cache = self.shared.counts.lock().await;
-        let now = self.shared.clock.now();
+        let now = self.shared.clock.steady();
         cache.retain(|_, (expires_at, _)| expires_at.0 > now.0);
         let mut all = Vec::new();
         for status in [Status::Aborted, Status::Completed, Status::Failing, Status::Running, Status::Waiting]
@@ -62,7 +62,7 @@ impl SagaStore {
             }
             let counts = self.count_by_state(saga, status).await?;
             if counts.iter().map(|count| count.instances).sum::<u64>() >= MIN_CACHED_INSTANCES {
-                cache.insert(id, (self.shared.clock.now().saturating_add(COUNT_LIFETIME), counts.clone()));
+                cache.insert(id, (self.shared.clock.steady().saturating_add(COUNT_LIFETIME), counts.clone()));
             }
             all.extend(counts);
         }

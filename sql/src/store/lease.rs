@@ -1,12 +1,14 @@
 //! The lease that makes one broker the only writer of a database.
 //!
 //! The single row of `corriere_store` holds the lease. Its expiry is written and compared only with the database's
-//! clock. Expiry merely permits a takeover, which raises the fencing token. Safety comes from the token: each
+//! clock, and a waiting broker counts the remaining time on its monotonic clock.
+//!
+//! Expiry merely permits a takeover, which raises the fencing token. Safety comes from the token: each
 //! write transaction first locks the row and checks the token, so the transaction either commits before the
 //! takeover or not at all. A token is never less than the database's time, so tokens stay unique even if an operator
 //! resets or deletes the row.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::changes::Changes;
 use super::error::{Result, SqlStoreError};
@@ -19,6 +21,8 @@ use crate::dialect::Dialect;
 const SELECT_LEASE: &str = "SELECT fencing_token, revision, journal_id, lease_expires, {now}, holder AS data \
                             FROM corriere_store WHERE id = 1";
 const MIN_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The expiry of a lease that nobody holds.
+const RELEASED: u64 = 0;
 
 #[derive(Debug)]
 pub(super) struct Lease {
@@ -39,7 +43,7 @@ impl Lease {
         let (source, duration) = (&options.source, options.lease_duration);
         let mut session = Session::new(source, "write to", MIN_ACQUIRE_TIMEOUT.max(2 * duration));
         check_privileges(&mut session).await?;
-        let mut first_expiry = None;
+        let mut first_reading = None;
         loop {
             let row = match read(&mut session, "").await? {
                 Some(row) => row,
@@ -47,7 +51,23 @@ impl Lease {
             };
             let [token, revision, journal_id, expires, now] = row.required();
             let holder = String::from_utf8_lossy(&row.data).into_owned();
-            if expires <= now {
+            let (first_expiry, deadline) = *first_reading.get_or_insert_with(|| {
+                let wait = time_to_wait(expires, now, duration, options.has_standby);
+                if !wait.is_zero() && !options.has_standby {
+                    tracing::info!(
+                        holder,
+                        "waiting up to {} ms for the database lease to expire",
+                        wait.as_millis()
+                    );
+                }
+                (expires, Instant::now() + wait)
+            });
+            // A renewal lowers the expiry if the database's clock has been set back.
+            if expires != RELEASED && expires != first_expiry {
+                session.close().await;
+                return Err(SqlStoreError::LeaseHeld { database: source.to_string(), holder });
+            }
+            if expires == RELEASED || Instant::now() >= deadline {
                 check_journal(&session, journal_id, journal)?;
                 let (new_token, journal_id) = (now.max(token + 1), journal.map_or(0, |journal| journal.id));
                 let update = format!(
@@ -65,12 +85,6 @@ impl Lease {
                     tracing::info!(database = %source, fencing_token = token, "acquired the database lease");
                     return Ok(Self { session, revision, token, journal_id, duration });
                 }
-            } else if first_expiry.is_none() && !options.has_standby {
-                tracing::info!(holder, "waiting up to {} ms for the database lease to expire", expires - now);
-            }
-            if *first_expiry.get_or_insert(expires) < expires {
-                session.close().await;
-                return Err(SqlStoreError::LeaseHeld { database: source.to_string(), holder });
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -142,6 +156,19 @@ impl Lease {
     }
 }
 
+/// Returns how long a lease must stay unchanged before it may be taken over. That is its remaining time, within bounds
+/// that matter if the database's clock has been set since the last renewal.
+fn time_to_wait(expires: u64, now: u64, duration: Duration, has_standby: bool) -> Duration {
+    if expires == RELEASED {
+        return Duration::ZERO;
+    }
+    // A running master renews its lease within this time.
+    let shortest = if has_standby { duration / 2 } else { Duration::ZERO };
+    // The holder may be configured with a longer lease than this broker.
+    let longest = MIN_ACQUIRE_TIMEOUT.max(2 * duration);
+    Duration::from_millis(expires.saturating_sub(now)).clamp(shortest, longest)
+}
+
 /// Runs the SQL statements in `prefix`, then returns the lease row from `corriere_store`.
 async fn read(session: &mut Session, prefix: &str) -> Result<Option<Row>> {
     Ok(session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop())
@@ -190,5 +217,21 @@ fn check_journal(session: &Session, expected: u64, journal: Option<&Journal>) ->
              `journaled = true` and its data directory, or run `UPDATE corriere_store SET journal_id = 0` to \
              continue from the last checkpoint",
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_of_the_database_clock_neither_deposes_a_master_nor_stalls_a_takeover() {
+        const HOUR: u64 = 3_600_000;
+        let wait =
+            |now, has_standby| time_to_wait(2 * HOUR, now, Duration::from_secs(10), has_standby).as_secs();
+        assert_eq!(wait(2 * HOUR - 8_000, true), 8);
+        assert_eq!(wait(HOUR, true), 30, "an hour back");
+        assert_eq!(wait(3 * HOUR, true), 5, "an hour ahead");
+        assert_eq!(wait(3 * HOUR, false), 0, "a single broker that crashed an hour ago");
     }
 }

@@ -112,7 +112,7 @@ impl<D> SendBuilder<'_, D> {
         let mut consumer = replies.consumer();
         let (queue, clock) =
             tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out())??;
-        let deadline = clock.now().saturating_add(timeout.saturating_sub(start.elapsed()));
+        let deadline = clock.steady().saturating_add(timeout.saturating_sub(start.elapsed()));
 
         let (mut registration, reply) = replies.register();
         let headers = request.headers_mut();
@@ -134,7 +134,7 @@ impl<D> SendBuilder<'_, D> {
             biased;
             reply = exchange => reply?,
             error = closed => return Err(TemplateError::Client(error)),
-            () = clock.sleep_until(deadline) => return Err(timed_out()),
+            () = clock.sleep_until_steady(deadline) => return Err(timed_out()),
         };
         if let Some(reason) = failure_reason(&reply) {
             return Err(TemplateError::ResponderFailed { destination, reason: reason.to_owned() });

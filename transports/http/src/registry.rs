@@ -97,7 +97,7 @@ impl Registry {
     /// Stores a lease and returns its id.
     pub(crate) fn add_lease(&self, user: User, lease: Lease, duration: Duration) -> String {
         let id = random_id();
-        self.leases.lock().insert((user, id.clone()), (lease, self.clock.now().saturating_add(duration)));
+        self.leases.lock().insert((user, id.clone()), (lease, self.clock.steady().saturating_add(duration)));
         id
     }
 
@@ -110,7 +110,7 @@ impl Registry {
     pub(crate) fn extend_lease(&self, user: User, id: &str, duration: Duration) -> Result {
         let mut leases = self.leases.lock();
         let (_, expiry) = leases.get_mut(&(user, id.to_owned())).ok_or_else(|| unknown_lease(id))?;
-        *expiry = self.clock.now().saturating_add(duration);
+        *expiry = self.clock.steady().saturating_add(duration);
         Ok(())
     }
 
@@ -121,13 +121,13 @@ impl Registry {
         open: impl Future<Output = Result<Arc<Consumer>>>,
     ) -> Result<Arc<Consumer>> {
         if let Some(subscriber) = self.subscribers.lock().get_mut(key) {
-            subscriber.last_used = self.clock.now();
+            subscriber.last_used = self.clock.steady();
             return Ok(Arc::clone(&subscriber.consumer));
         }
         let subscriber = Subscriber {
             _permit: self.reserve(key.0.user())?,
             consumer: open.await?,
-            last_used: self.clock.now(),
+            last_used: self.clock.steady(),
         };
         // A concurrent request may have created the subscription in the meantime.
         Ok(Arc::clone(&self.subscribers.lock().entry(key.clone()).or_insert(subscriber).consumer))
@@ -139,7 +139,7 @@ impl Registry {
 
     fn remove_expired(&self) {
         self.shares.lock().retain(|_, share| Arc::strong_count(share) > 1);
-        let now = self.clock.now();
+        let now = self.clock.steady();
         let expired: Vec<_> = self
             .leases
             .lock()

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::quota::Charge;
+use corriere_core::time::Moment;
 use corriere_core::{Destination, RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
 use corriere_store::StoredId;
 
@@ -439,7 +440,7 @@ impl Consumer {
     ///
     /// A consumer with a prefetch window stops waiting once the scan has skipped `SCAN_BUDGET` messages, so
     /// that its subscribe request does not time out on a large backlog.
-    pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Timestamp) -> bool {
+    pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Moment) -> bool {
         if queue.is_paused() {
             return false;
         }
@@ -449,9 +450,8 @@ impl Consumer {
             Flow::Window { .. } => SCAN_BUDGET,
         };
         match self.first_reserved() {
-            Some(at) => {
-                entry_in(queue, at).is_some_and(|entry| entry.awaits_expiry(now) || entry.is_due(now))
-            }
+            Some(at) => entry_in(queue, at)
+                .is_some_and(|entry| entry.awaits_expiry(now.wall()) || entry.is_due(now.steady)),
             None => {
                 queue.dispatcher().scan_progress(self.key, queue.backlog()).is_some_and(|it| it < max_skipped)
             }

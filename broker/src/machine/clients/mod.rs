@@ -11,6 +11,7 @@ use std::sync::Arc;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
+use corriere_core::time::Moment;
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -428,7 +429,7 @@ impl Clients {
         &mut self,
         queue: impl Fn(QueueKey) -> Option<&'a Queue>,
         is_filling: impl Fn(&Queue) -> bool,
-        now: Timestamp,
+        now: Moment,
     ) -> Vec<(ConsumerKey, Vec<RequestId>)> {
         if self.awaiting_dispatch.is_empty() {
             return Vec::new();

@@ -123,7 +123,7 @@ impl Machine {
             if let Recipient::Queue(queue) = recipient
                 && internal::is_internal(queue)
             {
-                job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.now());
+                job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.wall());
             }
             if !self.has_space_for_copy(&message) {
                 // Free memory for the caller's next attempt.
@@ -158,7 +158,7 @@ impl Machine {
         let mut operations = vec![append];
         if let Some(key) = &key {
             let record = self.cache.next_id();
-            operations.extend(key.to_record(record, now, None));
+            operations.extend(key.to_record(record, self.context.wall(), None));
             self.duplicate_ids.claim(key.clone(), Claim::Import, Some(record));
         }
         let duplicate_key = key.map(Box::new);

@@ -155,7 +155,9 @@ impl Machine {
     }
 
     fn enqueue_notice(&mut self, notice: &Notice, only: Option<ConsumerKey>) {
-        let Some((message, queues)) = self.advisories.route(notice, only, self.context.now()) else { return };
+        let Some((message, queues)) = self.advisories.route(notice, only, self.context.wall()) else {
+            return;
+        };
         for key in queues {
             if (only.is_some() || self.admit_notice(key, notice))
                 && let Some(queue) = self.destinations.queue(key).expected()

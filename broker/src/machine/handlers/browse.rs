@@ -45,7 +45,7 @@ impl Machine {
     /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or when a
     /// message must be paged in.
     pub(super) fn poll_browser(&mut self, key: ConsumerKey) {
-        let (mut skips, now) = (SCAN_BUDGET, self.context.now());
+        let (mut skips, now) = (SCAN_BUDGET, self.context.wall());
         while let Some(browser) = self.clients.browser_mut(key).expected()
             && let Some(queue) = browser.queue()
         {

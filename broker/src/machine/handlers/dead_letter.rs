@@ -85,7 +85,7 @@ impl Machine {
             };
             return self.discard(at, reason);
         };
-        let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.now()) else {
+        let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.wall()) else {
             let reserved_for = queue.backlog().reserved_for(at.position);
             queue.backlog_mut().await_dead_letter(at.position, failure.cloned());
             queue.backlog_mut().request_dead_letter_load(at.position);
@@ -93,7 +93,7 @@ impl Machine {
             return self.cancel_reservation(at, reserved_for);
         };
         message.headers_mut().expiration =
-            queue.policy().dead_letter_expiration.map(|time| self.context.now().saturating_add(time));
+            queue.policy().dead_letter_expiration.map(|time| self.context.wall().saturating_add(time));
         let is_stored = queue.stores(entry.message());
         let store_charge = queue.store_charge(at.position).cloned();
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
@@ -284,7 +284,7 @@ impl Machine {
                 return self.timers.postpone(Timer::ResumeRestored(key));
             }
             from = position.successor();
-            let is_expired = entry.message().is_expired(self.context.now());
+            let is_expired = entry.message().is_expired(self.context.wall());
             let header_size = entry.body().map_or(0, |it| it.header_size());
             self.context.budget().charge(MESSAGE_COST);
             if self.resume_dead_letter(key.at(position)) {

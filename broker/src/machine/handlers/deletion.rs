@@ -110,6 +110,7 @@ impl Machine {
 
     pub(super) fn store_offline_since(&mut self, subscription: SubscriptionName, since: Option<Timestamp>) {
         if self.durables.set_offline_since(&subscription, since) {
+            let since = since.map(|time| self.context.moment().to_wall(time));
             self.writes.record(StoreOperation::SubscriptionOffline { subscription, since });
         }
     }

@@ -119,7 +119,7 @@ impl Machine {
                 consumer.keep_waiting(queue);
                 continue;
             }
-            if entry.awaits_expiry(self.context.now()) {
+            if entry.awaits_expiry(self.context.wall()) {
                 if self.destinations.is_being_replaced(queue_key) {
                     break;
                 }
@@ -168,7 +168,7 @@ impl Machine {
                 || consumer.destination().is_composite())
             && let Some(entry) = queue.backlog().get(position).expected()
             && entry.is_due(self.context.now())
-            && !entry.awaits_expiry(self.context.now())
+            && !entry.awaits_expiry(self.context.wall())
         {
             if (has_dispatched && self.context.budget().is_spent())
                 || self.settlements.is_paused(queue.key())
@@ -254,7 +254,7 @@ impl Machine {
             queue.durable_name().is_none()
                 && matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic))
         };
-        for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.now()) {
+        for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.moment()) {
             self.sync_dispatcher(key);
             for request in requests {
                 self.confirm(request, Ok(Confirmation::Done));

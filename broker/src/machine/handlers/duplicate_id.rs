@@ -79,7 +79,7 @@ impl Machine {
             } else {
                 None
             };
-            operations.extend(key.to_record(stored, now, enclosing));
+            operations.extend(key.to_record(stored, self.context.wall(), enclosing));
             if transaction.is_none() {
                 waiters.continuations.push(OnStored::DuplicateId(key.clone()));
             }
@@ -114,14 +114,15 @@ impl Machine {
             self.recover_duplicate_id(stored, &record);
         }
         if is_last && let Some(held) = self.held.take().expected() {
-            self.apply(self.context.now(), held.into_inputs());
+            self.apply(self.context.moment(), held.into_inputs());
         }
     }
 
     /// Restores a duplicate id from `record`, the internal message in which the id was stored.
     fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
         if let Some(key) = send_id(record).as_ref().and_then(DuplicateKey::from_record) {
-            self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));
+            let accepted_at = self.context.moment().to_steady(record.headers().timestamp);
+            self.remember_duplicate_id(key, accepted_at, Some(stored));
         }
     }
 

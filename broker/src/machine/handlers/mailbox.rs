@@ -148,7 +148,8 @@ impl Machine {
     }
 
     fn store_lifetime(&mut self, number: u64) {
-        if let Some(record) = self.mailboxes.get(number).expected().map(Mailbox::lifetime_record) {
+        if let Some(mailbox) = self.mailboxes.get(number).expected() {
+            let record = mailbox.lifetime_record(self.context.moment());
             self.write_record(RecordKey::Mailbox(number, MailboxPart::Lifetime), Some(record));
         }
     }
@@ -545,7 +546,7 @@ impl Machine {
         }
         let (Some(mailbox), Some(record)) = (self.mailboxes.get_mut(number), record) else { return };
         match part {
-            MailboxPart::Lifetime => mailbox.recover_lifetime(record, self.context.now()),
+            MailboxPart::Lifetime => mailbox.recover_lifetime(record, self.context.moment()),
             MailboxPart::Filter(id) => {
                 let Some(filter) = Filter::recovered(id, record).expected() else { return };
                 let shared = filter.shared.clone();

@@ -33,12 +33,12 @@ impl Machine {
                 continue;
             };
             // A page gets no timer for an expiration that has passed, so the entry must keep its own.
-            if backlog.get(at.position).is_some_and(|entry| entry.awaits_expiry(self.context.now())) {
+            if backlog.get(at.position).is_some_and(|entry| entry.awaits_expiry(self.context.wall())) {
                 continue;
             }
             if let Some(entry) = backlog.unload(at.position, self.pager.page_span()) {
                 entry.cancel_timers(at, &mut self.timers, self.context.now());
-                backlog.pages_mut().update_timer(at.queue, &mut self.timers, self.context.now());
+                backlog.pages_mut().update_timer(at.queue, &mut self.timers, self.context.wall());
                 entry.release(&mut self.cache);
             } else {
                 self.pager.mark_unloadable(at);
@@ -57,7 +57,7 @@ impl Machine {
         let pages = backlog.pages();
         let expired = pages
             .next_expiry()
-            .filter(|(due, _)| *due <= self.context.now() && backlog.awaiting_dead_letter() < MAX_PAGE_SPAN);
+            .filter(|(due, _)| *due <= self.context.wall() && backlog.awaiting_dead_letter() < MAX_PAGE_SPAN);
         let unloaded = wanted.iter().copied().filter(|position| pages.contains(*position));
         for position in unloaded.chain(expired.map(|(_, page)| page)).collect::<Vec<_>>() {
             if self.destinations.backlog(key).is_some_and(|it| it.pages().scans_in_flight() < MAX_SCANS) {
@@ -119,7 +119,7 @@ impl Machine {
                 pages.insert(position, message.stored, message.sequence, message.expiration, span);
             debug_assert!(is_inserted, "pages do not overlap, so no other scan covers this position");
         }
-        pages.update_timer(page.queue, &mut self.timers, self.context.now());
+        pages.update_timer(page.queue, &mut self.timers, self.context.wall());
     }
 
     /// Handles the result of reading an index page from the store. Returns the queue sequence number and the
@@ -138,7 +138,7 @@ impl Machine {
             return Vec::new();
         }
         let messages = pages.end_scan(page.position, result);
-        pages.update_timer(page.queue, &mut self.timers, self.context.now());
+        pages.update_timer(page.queue, &mut self.timers, self.context.wall());
         messages.unwrap_or_else(|error| {
             self.context.effects().quarantined_pages.push((queue.destination().clone(), error));
             Vec::new()
@@ -149,12 +149,12 @@ impl Machine {
     /// expiration time has passed.
     pub(super) fn restore_unloaded(&mut self, at: EntryKey, message: &RecoveredMessage) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
-        queue.restore_unloaded(at.position, message, self.context.now());
+        queue.restore_unloaded(at.position, message, self.context.moment());
         if !self.is_imminent_job(at) {
             self.pager.mark_unloadable(at);
         }
         match message.expiration {
-            Some(expiration) if expiration <= self.context.now() => self.expire(at),
+            Some(expiration) if expiration <= self.context.wall() => self.expire(at),
             Some(expiration) => self.timers.insert(expiration, Timer::Expiry(at)),
             None => {}
         }

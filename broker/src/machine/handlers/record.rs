@@ -151,7 +151,7 @@ impl Machine {
         for queue in self.destinations.job_queues().map(Queue::key).collect::<Vec<_>>() {
             self.schedule_queue(queue);
         }
-        self.apply(self.context.now(), loading.inputs);
+        self.apply(self.context.moment(), loading.inputs);
     }
 
     fn recover_record(&mut self, record: &Record) {

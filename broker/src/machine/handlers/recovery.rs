@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
-use corriere_core::{Destination, Selector, Timestamp, TransactionId};
+use corriere_core::time::Moment;
+use corriere_core::{Destination, Selector, TransactionId};
 use corriere_store::producers::split_user;
 use corriere_store::{
     DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
@@ -37,7 +38,13 @@ impl Machine {
     /// during the state machine's first step. Set `can_load` if the store can read messages back, which
     /// allows the broker to page out bodies.
     #[must_use]
-    pub fn recovered(config: BrokerConfig, recovered: Recovered, can_load: bool, now: Timestamp) -> Self {
+    pub fn recovered(
+        config: BrokerConfig,
+        recovered: Recovered,
+        can_load: bool,
+        now: impl Into<Moment>,
+    ) -> Self {
+        let now = now.into();
         let mut machine = Self { pager: Pager::new(can_load, &config), ..Self::new(config) };
         machine.context.advance_to(now);
         machine.cache.resume_ids_after(recovered.last_id);
@@ -78,7 +85,9 @@ impl Machine {
                 machine.durables.create(name, &durable.topic, durable.no_local, selector, destinations)
             {
                 machine.durables.mark_stored(name, key);
-                machine.durables.set_offline_since(name, durable.offline_since);
+                machine
+                    .durables
+                    .set_offline_since(name, durable.offline_since.map(|time| now.to_steady(time)));
                 machine.recover_mailbox(name, &durable.topic, key);
                 machine.recover_queue(
                     key,
@@ -108,16 +117,23 @@ impl Machine {
         last_sequence: u64,
         acks: &mut PreparedAcks,
     ) {
-        let now = self.context.now();
+        let now = self.context.moment();
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         for (message, position) in
             messages.iter().zip(queue.recover(messages, pages, last_sequence, stats, now))
         {
             let at = key.at(position);
             self.pager.mark_unloadable(at);
-            if let Some(not_before) = message.state.not_before_from(now) {
+            if let Some(not_before) = queue.policy().recovered_delivery_time(&message.state, now) {
                 queue.backlog_mut().set_state(position, EntryState::Delayed);
-                self.timers.insert(not_before, Timer::Redelivery(at));
+                if queue.policy().job_target.is_none() {
+                    self.timers.insert(not_before, Timer::Redelivery(at));
+                } else if message.state.since > now.wall() {
+                    // The clock has been set back, so the job must check its delivery time.
+                    self.timers.insert(now.wall(), Timer::Job(at));
+                } else {
+                    self.timers.insert(not_before, Timer::Job(at));
+                }
             }
             if message.state.not_before == Some(DeliveryState::SUPERSEDED)
                 && let Some(index) = queue.backlog_mut().last_values_mut()
@@ -132,7 +148,7 @@ impl Machine {
                 self.timers.insert(expiration, Timer::Expiry(at));
             }
         }
-        queue.backlog_mut().pages_mut().update_timer(key, &mut self.timers, now);
+        queue.backlog_mut().pages_mut().update_timer(key, &mut self.timers, now.wall());
         self.context.schedule_queue(queue);
     }
 

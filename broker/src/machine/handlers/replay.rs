@@ -136,7 +136,7 @@ impl Machine {
         mailbox.writing_replays.insert(filter_id, start.last_id);
         let (mut copies, mut appends) = (Vec::new(), Vec::new());
         for (name, message) in batch.messages {
-            if message.headers().is_expired(self.context.now()) {
+            if message.headers().is_expired(self.context.wall()) {
                 continue;
             }
             let copy = self.cache.insert(message, topic);

@@ -89,7 +89,7 @@ impl Machine {
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
         let Some(queue) = self.destinations.queue(at.queue) else { return true };
         let Some(entry) = queue.backlog().get(at.position).expected() else { return true };
-        if entry.message().is_expired(self.context.now()) {
+        if entry.message().is_expired(self.context.wall()) {
             self.expire(at);
         } else if queue.is_closed() {
             self.discard(at, DiscardReason::SubscriberClosed);
@@ -104,7 +104,7 @@ impl Machine {
     fn await_redelivery(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
         let Some(entry) = queue.backlog().get(at.position).expected() else { return };
-        entry.start_redelivery_timer(at, &mut self.timers, self.context.now());
+        entry.start_timers(at, &mut self.timers, self.context.now());
         self.pager.mark_idle(at);
         if let Some(consumer) = reserve_for.and_then(|key| self.clients.consumer_mut(key).expected()) {
             consumer.reserve(at, queue.backlog_mut());
@@ -136,7 +136,7 @@ impl Machine {
     pub(super) fn store_delivery_state(&mut self, at: EntryKey) {
         let Some(queue) = self.destinations.queue(at.queue).expected() else { return };
         let Some(entry) = queue.stored_entry(at.position) else { return };
-        let mut state = entry.delivery_state(self.context.now());
+        let mut state = entry.delivery_state(self.context.moment());
         if queue.backlog().is_superseded(at.position) {
             state.not_before = Some(DeliveryState::SUPERSEDED);
         }

@@ -178,7 +178,7 @@ impl Machine {
             return Ok(());
         }
         for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
-            self.retained.check_room(&topic, message, self.context.now())?;
+            self.retained.check_room(&topic, message, self.context.wall())?;
             if let Some(id) = &send.transaction {
                 let sends = self.transactions.active(connection, id)?.sends_mut();
                 sends.reserve_retained(&topic, message, self.retained.budget_bytes())?;
@@ -207,7 +207,7 @@ impl Machine {
     /// Enqueues a copy of a retained message, unless the message has expired.
     pub(super) fn enqueue_retained(&mut self, key: QueueKey, mut message: Arc<Message>) {
         let Some(queue) = self.destinations.queue(key) else { return };
-        if message.headers().is_expired(self.context.now()) {
+        if message.headers().is_expired(self.context.wall()) {
             return;
         }
         if queue.is_persistent() {

@@ -137,7 +137,7 @@ impl Machine {
         queue.is_some_and(|queue| {
             queue.usage().consumers() > 0
                 || queue.backlog().is_reading()
-                || self.timers.is_holding_back(self.context.now())
+                || self.timers.is_holding_back(self.context.wall())
                 || self.timers.is_postponed(Timer::ResumeDispatch(queue.key()))
         })
     }
@@ -149,7 +149,7 @@ impl Machine {
         sender: ConnectionKey,
         message: &mut Arc<Message>,
     ) -> Result<(), ProviderError> {
-        let now = self.context.now();
+        let now = self.context.wall();
         let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination) else {
             return Ok(());
         };
@@ -184,7 +184,7 @@ impl Machine {
     /// Returns `None` unless the queue is an internal queue of scheduled messages.
     fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
         let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
-        is_job_queue.then(|| self.context.now().saturating_add(LOOKAHEAD))
+        is_job_queue.then(|| self.context.wall().saturating_add(LOOKAHEAD))
     }
 
     /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
@@ -217,7 +217,7 @@ impl Machine {
             let backlog = queue.backlog();
             let first = backlog.due_jobs().first().copied();
             if let Some(page @ (time, position)) = backlog.pages().next_expiry()
-                && time <= now
+                && time <= self.context.wall()
                 && first.is_none_or(|first| page <= first)
             {
                 return self.scan_page(key.at(position), None);
@@ -261,17 +261,26 @@ impl Machine {
     fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
         let Some(entry) = self.destinations.entry(at).expected() else { return false };
         let (stored, due, firings, now) =
-            (entry.message().id(), entry.job_time(), entry.firings(), self.context.now());
+            (entry.message().id(), entry.job_time(), entry.firings(), self.context.wall());
         let (schedule, count) =
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
+        let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
+        if due > now {
+            self.context.budget().charge(COPY_COST + 2 * cron_cost);
+            self.postpone_job(
+                at,
+                self.scheduler.calendar().after_set_back(&schedule, count - 1, due, now),
+                0,
+            );
+            return true;
+        }
         let mut next = self.scheduler.calendar().next(&schedule, count, due, now);
         let message = Arc::new(job::delivery(job, target, &schedule, count, now));
-        let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
         self.context.budget().charge(2 * COPY_COST + cron_cost + message.header_size() as u64);
         if let Err(error) = self.check_routing_cost(&message) {
             self.context.budget().charge(MAX_ATOMIC_COST);
             // The message was confirmed, so it waits until the subscriptions change or an operator cancels it.
-            if self.warnings.is_due(target, WarningKind::Full, now) {
+            if self.warnings.is_due(target, WarningKind::Full, self.context.now()) {
                 self.warn(target.clone(), None, format!("scheduled messages are waiting: {error}"));
             }
             return false;
@@ -310,6 +319,7 @@ impl Machine {
             let state = DeliveryState {
                 failed_deliveries: firings.wrapping_add(1),
                 not_before: next,
+                since: now,
                 ..DeliveryState::default()
             };
             (EntryState::Delayed, StoreOperation::DeliveryState { stored, state })
@@ -370,7 +380,7 @@ impl Machine {
             if let Some(routed) = routed {
                 self.cache.release_routed(routed);
             }
-            return self.postpone_job(at, self.context.now().saturating_add(RETRY_DELAY), 0);
+            return self.postpone_job(at, self.context.wall().saturating_add(RETRY_DELAY), 0);
         }
         if let Some(next) = next {
             self.postpone_job(at, next, 1);
@@ -392,7 +402,7 @@ impl Machine {
                 backlog.get(at.position).map(|entry| entry.firings().wrapping_add(new_firings))
         {
             backlog.update_job(at.position, EntryState::Delayed, until, firings);
-            self.timers.insert(until, Timer::Redelivery(at));
+            self.timers.insert(until, Timer::Job(at));
             self.pager.mark_idle(at);
         }
     }

@@ -416,7 +416,7 @@ impl Machine {
         reason: EnqueueReason,
         store_charge: Option<&Arc<Charge>>,
     ) {
-        let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
+        let is_expired = message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else {
             // A destination that awaits a message can be deleted only if it is temporary.
             match message.body().and_then(|body| body.headers().destination.as_ref()) {

@@ -7,6 +7,7 @@
 use std::mem::discriminant;
 
 use corriere_core::collections::{LookupMap, LookupSet};
+use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
 use crate::internal::is_internal;
@@ -65,7 +66,7 @@ impl Machine {
     /// Records the result of a probe. It affects only monitoring, so it needs no step.
     pub(crate) fn end_age_probe(&self, probe: &AgeProbe, sent: Option<Timestamp>) {
         if let Some(queue) = self.destinations.queue(probe.queue) {
-            queue.end_age_probe(probe.version, sent);
+            queue.end_age_probe(probe.version, sent.map(|time| self.context.moment().to_steady(time)));
         }
     }
 
@@ -74,7 +75,7 @@ impl Machine {
         &self,
         destination: &Destination,
         holds: &Holds,
-        now: Timestamp,
+        now: Moment,
     ) -> Option<DestinationStatus> {
         if is_internal(destination) {
             return None;
@@ -97,7 +98,7 @@ impl Machine {
             status.consumers += consumers.len();
             status.is_dead_letter_queue = queue.policy().is_dlq;
             status.is_paused = queue.is_paused();
-            let age = queue.oldest_arrival().map(|arrival| now.since(arrival));
+            let age = queue.oldest_arrival().map(|arrival| now.steady.since(arrival));
             status.oldest_message_age = status.oldest_message_age.max(age);
             for reason in wait_reasons(queue, &consumers, holds, now) {
                 if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
@@ -149,10 +150,13 @@ impl Machine {
 }
 
 /// Returns the reasons why the messages of `queue`, whose open consumers are `consumers`, have not been consumed.
-fn wait_reasons(queue: &Queue, consumers: &[&Consumer], holds: &Holds, now: Timestamp) -> Vec<WaitReason> {
+fn wait_reasons(queue: &Queue, consumers: &[&Consumer], holds: &Holds, now: Moment) -> Vec<WaitReason> {
     let (backlog, dispatcher) = (queue.backlog(), queue.dispatcher());
-    let mut reasons =
-        Vec::from_iter(backlog.next_redelivery(now).map(|until| WaitReason::RedeliveryDelay { until }));
+    let mut reasons = Vec::from_iter(
+        backlog
+            .next_redelivery(now.steady)
+            .map(|until| WaitReason::RedeliveryDelay { until: now.to_wall(until) }),
+    );
     if queue.is_paused() {
         reasons.push(WaitReason::Paused);
     } else if let Some(first) = backlog.first_ready() {

@@ -1,8 +1,8 @@
 //! The machine's entry point, which routes inputs to handlers and collects the effects.
 
-use corriere_core::Timestamp;
 use corriere_core::provider::{AcceptorCommand, Cause, Command, Confirmation, ProviderError};
 use corriere_core::quota::Resource;
+use corriere_core::time::Moment;
 use corriere_store::{StoreError, SubscriptionName};
 
 use crate::internal;
@@ -12,6 +12,7 @@ use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, not_found};
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
+use crate::machine::queue::Queue;
 use crate::machine::settlements::Scope;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
@@ -30,15 +31,15 @@ impl Machine {
     /// Processes one input and returns the effects that the caller must perform.
     ///
     /// Any timers that are due fire before the input is handled, whether or not the input is an
-    /// [`Input::Tick`]. If too many messages have a timer that is due, the rest fire on later ticks. If `now` is
-    /// earlier than in a previous call, the state machine keeps using the later time.
-    pub fn step(&mut self, now: Timestamp, input: Input) -> Effects {
+    /// [`Input::Tick`]. If too many messages have a timer that is due, the rest fire on later ticks. If the steady time
+    /// of `now` is earlier than in a previous call, the state machine keeps using the later time.
+    pub fn step(&mut self, now: impl Into<Moment>, input: Input) -> Effects {
         self.step_all(now, [input])
     }
 
     /// Processes several inputs in order and returns their combined effects.
-    pub fn step_all(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) -> Effects {
-        self.apply(now, inputs);
+    pub fn step_all(&mut self, now: impl Into<Moment>, inputs: impl IntoIterator<Item = Input>) -> Effects {
+        self.apply(now.into(), inputs);
         self.take_effects()
     }
 
@@ -46,7 +47,7 @@ impl Machine {
     /// immediately, this method returns its confirmation and omits it from the deferred effects.
     pub(crate) fn step_deferred(
         &mut self,
-        now: Timestamp,
+        now: Moment,
         connection: ConnectionKey,
         request_id: RequestId,
         command: Command,
@@ -56,8 +57,12 @@ impl Machine {
         confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
     }
 
-    pub(super) fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
+    pub(super) fn apply(&mut self, now: Moment, inputs: impl IntoIterator<Item = Input>) {
+        let is_set_back = now.skew_millis < self.context.moment().skew_millis;
         self.context.advance_to(now);
+        if is_set_back {
+            self.restart_wall_timers();
+        }
         self.context.renew_budget();
         let postponed = self.timers.postponed_count();
         // Only a tick resumes postponed work. Otherwise one client's backlog of it would slow every command.
@@ -106,6 +111,18 @@ impl Machine {
         }
     }
 
+    /// Corrects the timers that were based on a wall-clock time that has been taken back.
+    fn restart_wall_timers(&mut self) {
+        let now = self.context.wall();
+        self.timers.bring_jobs_forward(now);
+        let queues: Vec<_> = self.destinations.all_queues().map(Queue::key).collect();
+        for key in queues {
+            if let Some(backlog) = self.destinations.backlog_mut(key).expected() {
+                backlog.pages_mut().restart_timer(key, &mut self.timers, now);
+            }
+        }
+    }
+
     fn take_effects(&mut self) -> Effects {
         self.run_until_idle();
         self.confirm_dispatched();
@@ -122,7 +139,7 @@ impl Machine {
         effects.load = self.pager.take_requests();
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
-        effects.wake_at = self.timers.wake_at(self.context.now());
+        effects.wake_at = self.timers.wake_at(self.context.moment());
         effects
     }
 
@@ -130,11 +147,11 @@ impl Machine {
     /// if no timer has fired.
     fn fire_timers(&mut self) -> bool {
         let mut has_fired = false;
-        while let Some(timer) = self.timers.pop_due(self.context.now()) {
+        while let Some(timer) = self.timers.pop_due(self.context.moment()) {
             has_fired = true;
             self.fire_timer(timer);
             if self.context.budget().is_spent_for_admission() {
-                self.timers.pause_message_timers(self.context.now());
+                self.timers.pause_message_timers(self.context.moment());
             }
         }
         has_fired
@@ -163,7 +180,7 @@ impl Machine {
             Timer::ResumeStoreFull => self.move_memory_waiters(),
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
-            Timer::Redelivery(at) => self.on_redelivery_due(at),
+            Timer::Redelivery(at) | Timer::Job(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
             Timer::ResumeDeadLetters => self.resume_dead_letters(),
             Timer::ResumeRestored(queue) => self.resume_restored(queue),
@@ -193,7 +210,7 @@ impl Machine {
         }
         match input {
             Input::Connect { connection, identity, client_id, peer } => {
-                self.clients.connect(connection, identity, client_id, peer, self.context.now());
+                self.clients.connect(connection, identity, client_id, peer, self.context.wall());
                 if let Some(account) = self.clients.account(connection) {
                     self.charge_recovered_durables(account);
                     self.transactions.charge_recovered(account);

@@ -132,7 +132,7 @@ impl Machine {
 
     fn apply_decision(&mut self, key: &TransactionKey, decision: Decision, request: RequestId) {
         if decision == Decision::Prepare {
-            self.transactions.mark_prepared(key, Some(self.context.now()));
+            self.transactions.mark_prepared(key, Some(self.context.wall()));
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
         let Some(transaction) = self.transactions.remove(key).expected() else { return };

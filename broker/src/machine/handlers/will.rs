@@ -111,7 +111,7 @@ impl Machine {
     }
 
     pub(super) fn publish_will(&mut self, number: u64) {
-        let now = self.context.now();
+        let now = self.context.wall();
         let Some(will) = self.mailboxes.will(number).expected() else { return };
         let mut message = will.message.clone();
         let Some(target) = message.headers().destination.clone().expected() else { return };
@@ -130,7 +130,7 @@ impl Machine {
         headers.timestamp = now;
         let message = Arc::new(message);
         if !self.make_space_for_firing(&message, &target, false) {
-            return self.timers.insert(now.saturating_add(RETRY_DELAY), Timer::Will(number));
+            return self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
         }
         self.create_transient_topic(&target);
         let Some(routed) = self.route_send(message, NO_CONNECTION) else {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
 use corriere_store::{Attempt, DeliveryState, RecoveredMessage};
 
@@ -62,7 +63,7 @@ pub(crate) struct Entry {
     /// The message's group, or `None` if the message has no group or the queue has message groups disabled.
     pub(super) group: Option<GroupKey>,
     /// The earliest delivery time. It must not change in the `Delayed` and `Reserved` states, because the
-    /// backlog then uses it as an index key.
+    /// backlog then uses it as an index key. It is a wall-clock time for a scheduled job, and otherwise a steady time.
     pub(super) not_before: Timestamp,
     /// Whether the body is being paged in.
     pub(super) is_loading: bool,
@@ -100,9 +101,13 @@ impl Entry {
         }
     }
 
-    pub(super) fn recovered(message: &RecoveredMessage, target: Target, now: Timestamp) -> Self {
+    pub(super) fn recovered(
+        message: &RecoveredMessage,
+        target: Target,
+        not_before: Option<Timestamp>,
+    ) -> Self {
         Self {
-            not_before: message.state.not_before_from(now).unwrap_or(Timestamp(0)),
+            not_before: not_before.unwrap_or(Timestamp(0)),
             is_recovered: true,
             group: message.group,
             store_sequence: message.sequence,
@@ -215,7 +220,11 @@ impl Entry {
 
     /// Returns the next delivery time of a scheduled job.
     pub(crate) fn job_time(&self) -> Timestamp {
-        self.message.expiration().unwrap_or_default().max(self.not_before)
+        if self.not_before == Timestamp(0) {
+            self.message.expiration().unwrap_or_default()
+        } else {
+            self.not_before
+        }
     }
 
     /// Returns `JMSXDeliveryCount` for the next delivery. JMS requires at least 2 when `JMSRedelivered` is set.
@@ -299,18 +308,22 @@ impl Entry {
     }
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
-    pub(crate) fn delivery_state(&self, now: Timestamp) -> DeliveryState {
-        let not_before = (!self.is_due(now)).then_some(self.not_before);
+    pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
+        let not_before = (!self.is_due(now.steady)).then_some(now.to_wall(self.not_before));
         DeliveryState {
             failed_deliveries: self.failed_deliveries,
             not_before,
-            since: not_before.map_or(Timestamp(0), |_| now),
+            since: not_before.map_or(Timestamp(0), |_| now.wall()),
             conversion_failed: self.conversion_failed,
             possibly_delivered: self.possibly_delivered,
         }
     }
 
-    pub(crate) fn start_redelivery_timer(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
+    pub(crate) fn start_timers(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
+        // This timer has fired in vain if the clock was ahead while the message was in flight.
+        if let Some(expiration) = self.message.expiration() {
+            timers.insert(expiration, Timer::Expiry(at));
+        }
         if !self.is_due(now) {
             timers.insert(self.not_before, Timer::Redelivery(at));
         }
@@ -330,6 +343,9 @@ impl Entry {
     pub(crate) fn cancel_timers(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
         if let Some(expiration) = self.message.expiration() {
             timers.remove(expiration, Timer::Expiry(at));
+        }
+        if self.not_before != Timestamp(0) {
+            timers.remove(self.not_before, Timer::Job(at));
         }
         if !self.is_due(now) {
             timers.remove(self.not_before, Timer::Redelivery(at));

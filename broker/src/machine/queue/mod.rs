@@ -21,6 +21,7 @@ use std::sync::Arc;
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
+use corriere_core::time::Moment;
 use corriere_core::{Destination, Message, Timestamp};
 
 pub(crate) use arrivals::AgeProbe;
@@ -413,14 +414,10 @@ impl Queue {
 
     /// Recreates a queue entry that was evicted from memory. If an index page (a summary of a range of
     /// evicted entries) still covers the message, removes the message from that page.
-    pub(crate) fn restore_unloaded(
-        &mut self,
-        position: Position,
-        message: &RecoveredMessage,
-        now: Timestamp,
-    ) {
+    pub(crate) fn restore_unloaded(&mut self, position: Position, message: &RecoveredMessage, now: Moment) {
         self.backlog.pages_mut().exclude(position, message.sequence, Some(message.stored));
-        self.backlog.restore(position, Entry::recovered(message, self.target(), now));
+        let not_before = self.policy.recovered_delivery_time(&message.state, now);
+        self.backlog.restore(position, Entry::recovered(message, self.target(), not_before));
     }
 
     /// Populates the queue with recovered messages and returns their positions. The messages start out ready
@@ -431,16 +428,18 @@ impl Queue {
         pages: &[PageSummary],
         last_sequence: u64,
         stats: LifetimeStats,
-        now: Timestamp,
+        now: Moment,
     ) -> Vec<Position> {
         self.lifetime_stats = stats;
         self.last_store_sequence = Some(last_sequence);
         let target = self.target();
-        let entries = messages.iter().map(|message| Entry::recovered(message, target, now));
+        let entries = messages.iter().map(|message| {
+            Entry::recovered(message, target, self.policy.recovered_delivery_time(&message.state, now))
+        });
         let positions = self.backlog.recover(pages, entries, last_sequence);
         self.stats.recovered = self.backlog.len();
         if self.backlog.len() > 0 {
-            self.arrivals = Some(Box::new(Arrivals::recovered(last_sequence, now)));
+            self.arrivals = Some(Box::new(Arrivals::recovered(last_sequence, now.steady)));
         }
         positions.iter().for_each(|position| self.index_job(*position));
         if let Some(ids) = &mut self.job_ids {

@@ -181,6 +181,15 @@ impl Pages {
         }
     }
 
+    /// Like [`Self::update_timer`], but also sets a timer again that has already fired.
+    pub(crate) fn restart_timer(&mut self, queue: QueueKey, timers: &mut Timers, now: Timestamp) {
+        if self.next_expiry().is_some_and(|(due, _)| due > now) {
+            self.cancel_timer(queue, timers);
+            self.timer = None;
+            self.update_timer(queue, timers, now);
+        }
+    }
+
     pub(crate) fn cancel_timer(&self, queue: QueueKey, timers: &mut Timers) {
         self.timer.into_iter().for_each(|due| timers.remove(due, Timer::PageExpiry(queue)));
     }

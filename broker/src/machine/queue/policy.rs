@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::time::{Moment, Timestamp};
 use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_store::DeliveryState;
 
 use crate::config::BrokerConfig;
 use crate::internal;
@@ -92,6 +94,14 @@ impl Policy {
     ) -> Option<Destination> {
         let suffix = if is_duplicate { DUPLICATES_SUFFIX } else { "" };
         self.queue_named(self.dlq_template.as_ref()?, source, is_persistent, suffix)
+    }
+
+    /// Converts a stored delivery time to the clock that the entries of this queue follow.
+    pub(crate) fn recovered_delivery_time(&self, state: &DeliveryState, now: Moment) -> Option<Timestamp> {
+        if self.job_target.is_some() {
+            return state.not_before;
+        }
+        state.not_before_from(now.wall()).map(|time| now.to_steady(time))
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.

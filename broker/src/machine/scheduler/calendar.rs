@@ -11,6 +11,8 @@ use jiff::tz::TimeZone;
 
 /// The start of the year 5000. Later delivery times are rejected, as their unit is probably wrong.
 const LATEST: Timestamp = Timestamp(95_617_584_000_000);
+/// How far the clock may be set back without repeating the slots of a cron expression, as in Vixie cron.
+const MAX_CRON_SET_BACK: Duration = Duration::from_hours(3);
 const MAX_CRON_BYTES: usize = 512;
 /// How far ahead to search for a matching time. The rarest date, 29 February on a given weekday, recurs within 40 years.
 const SEARCH_YEARS: i16 = 40;
@@ -66,7 +68,7 @@ impl Calendar {
         due: Timestamp,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if schedule.repeats == Schedule::FOREVER || !count.is_multiple_of(u64::from(schedule.repeats) + 1) {
+        if is_repeating(schedule, count) {
             let late = now.since(due).as_millis().checked_rem(schedule.period.as_millis()).unwrap_or(0);
             return Some(
                 now.saturating_add(schedule.period - Duration::from_millis(late as u64)).min(LATEST),
@@ -75,6 +77,26 @@ impl Calendar {
         let delay = schedule.delay.unwrap_or_default();
         let after = Timestamp(now.0.saturating_sub(delay.as_millis() as u64));
         Some(self.slot_after(schedule.cron.as_ref()?, after).ok()?.saturating_add(delay))
+    }
+
+    /// Returns the new time of a delivery that was planned for `due` before the clock was set back to `now`. A
+    /// recurring schedule would otherwise pause until the clock has caught up. `count` is the number of deliveries so
+    /// far.
+    pub(crate) fn after_set_back(
+        &self,
+        schedule: &Schedule,
+        count: u64,
+        due: Timestamp,
+        now: Timestamp,
+    ) -> Timestamp {
+        if count == 0 {
+            return due;
+        }
+        let next_from = |time| self.next(schedule, count, time, time).unwrap_or(due);
+        if !is_repeating(schedule, count) && due <= next_from(now.saturating_add(MAX_CRON_SET_BACK)) {
+            return due;
+        }
+        due.min(next_from(now))
     }
 
     fn slot_after(&self, expression: &str, time: Timestamp) -> Result<Timestamp, String> {
@@ -98,6 +120,11 @@ impl Calendar {
         let slot = cron.find_next_occurrence(&start, false).map_err(|_| never())?;
         Ok(Timestamp(slot.timestamp().as_millisecond() as u64))
     }
+}
+
+/// Returns whether the delivery after the first `count` follows the schedule's period.
+fn is_repeating(schedule: &Schedule, count: u64) -> bool {
+    schedule.repeats == Schedule::FOREVER || !count.is_multiple_of(u64::from(schedule.repeats) + 1)
 }
 
 /// Returns whether the day and month fields can match. Every day of a leap year and of a common year falls on

@@ -40,7 +40,7 @@ impl UnloadedJob {
             size: job.size,
             state: MessageState::Delayed,
             failed_deliveries: job.state.failed_deliveries,
-            job: Some((self.target.clone(), job.state.not_before.max(job.expiration).unwrap_or_default())),
+            job: Some((self.target.clone(), job.state.not_before.or(job.expiration).unwrap_or_default())),
         }
     }
 }

@@ -78,7 +78,7 @@ async fn watch_inputs(stores: Vec<Bean<SagaStore>>, registry: ListenerRegistry) 
                 input.catch_up().sample(status.busy == 0 && input.is_receiving());
             } else if status.busy == 0 {
                 // A busy worker may only have closed its consumer to hand its prefetch to the others.
-                input.catch_up().fall_behind(input.settings().clock.now());
+                input.catch_up().fall_behind(input.settings().clock.steady());
             }
         }
         update_ready_sagas(&stores, &registry);

@@ -80,7 +80,7 @@ impl Consumer {
     /// # Errors
     /// See [`Consumer::receive`].
     pub async fn receive_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, Error> {
-        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().now());
+        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
         self.next("receive_timeout", self.is_auto_ack(), wait).await
     }
 
@@ -108,7 +108,7 @@ impl Consumer {
     /// # Errors
     /// See [`Consumer::receive`].
     pub async fn receive_unacked_timeout(&self, timeout: Duration) -> Result<Option<Delivery>, Error> {
-        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().now());
+        let wait = Wait::up_to(timeout, self.session.inner().connection().clock().steady());
         self.next("receive_unacked_timeout", false, wait).await
     }
 

@@ -71,13 +71,13 @@ impl Receiver {
             }
             let deadline = match wait {
                 Wait::Forever => None,
-                Wait::Until(deadline) if clock.now() < deadline => Some(deadline),
+                Wait::Until(deadline) if clock.steady() < deadline => Some(deadline),
                 Wait::Until(_) | Wait::No => break,
             };
             self.grant(session);
             let timeout = async {
                 match deadline {
-                    Some(deadline) => clock.sleep_until(deadline).await,
+                    Some(deadline) => clock.sleep_until_steady(deadline).await,
                     None => std::future::pending().await,
                 }
             };

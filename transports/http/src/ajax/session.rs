@@ -44,7 +44,7 @@ impl Sessions {
             loop {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
                 let Some(sessions) = weak.upgrade() else { break };
-                sessions.remove_expired(clock.now());
+                sessions.remove_expired(clock.steady());
             }
         });
         sessions
@@ -52,7 +52,7 @@ impl Sessions {
 
     /// Returns a session, which is created if necessary.
     pub(super) fn open(&self, key: SessionKey, registry: &Registry) -> Result<Arc<Session>> {
-        let (mut sessions, now) = (self.0.lock(), registry.clock.now());
+        let (mut sessions, now) = (self.0.lock(), registry.clock.steady());
         if let Some((session, last_used)) = sessions.get_mut(&key) {
             *last_used = now;
             return Ok(Arc::clone(session));

@@ -402,8 +402,8 @@ impl<T> Driver<T> {
         let (limit, holds_frame) = (self.limits.stall_timeout, self.holds_frame());
         loop {
             let stall = self.stall.get_or_insert_with(|| {
-                let (clock, until) = (self.clock.clone(), self.clock.now().saturating_add(limit));
-                Stall { timer: Box::pin(async move { clock.sleep_until(until).await }), write_count }
+                let (clock, until) = (self.clock.clone(), self.clock.steady().saturating_add(limit));
+                Stall { timer: Box::pin(async move { clock.sleep_until_steady(until).await }), write_count }
             });
             ready!(stall.timer.as_mut().poll(cx));
             let has_written = stall.write_count != write_count;
