@@ -106,7 +106,14 @@ impl Index {
                 }
             }
             let checkpointed_ops = Some(operations.len());
-            let transaction = Transaction { number, prepared, operations, checkpointed_ops, changed: false };
+            let transaction = Transaction {
+                number,
+                prepared,
+                operations,
+                checkpointed_ops,
+                changed: false,
+                is_relocated: false,
+            };
             index.transactions.insert(id, transaction);
         }
         index
@@ -147,7 +154,8 @@ impl Index {
         }
         for (id, transaction) in &mut self.transactions {
             if std::mem::take(&mut transaction.changed) {
-                let from = transaction.checkpointed_ops.unwrap_or(0);
+                let has_moved = transaction.update_locations(&self.uncommitted);
+                let from = if has_moved { 0 } else { transaction.checkpointed_ops.unwrap_or(0) };
                 changes.transactions.push(TransactionChange::Open {
                     number: transaction.number,
                     id: id.clone(),

@@ -139,6 +139,8 @@ struct Transaction {
     /// transaction has never been checkpointed.
     checkpointed_ops: Option<usize>,
     changed: bool,
+    /// Whether compaction has moved sends whose `operations` still have the old location.
+    is_relocated: bool,
 }
 
 impl Index {
@@ -509,7 +511,8 @@ impl Index {
     }
 
     fn end_transaction(&mut self, id: &StoreTransaction) -> Vec<Operation> {
-        let Some(transaction) = self.transactions.remove(id) else { return Vec::new() };
+        let Some(mut transaction) = self.transactions.remove(id) else { return Vec::new() };
+        transaction.update_locations(&self.uncommitted);
         self.size.others -= size_estimate::of_transaction(id);
         self.size.others -= transaction.operations.iter().map(size_estimate::of_operation).sum::<u64>();
         if let Some(operations) = transaction.checkpointed_ops {
@@ -567,6 +570,7 @@ impl Index {
                 operations: Vec::new(),
                 checkpointed_ops: None,
                 changed: true,
+                is_relocated: false,
             }
         });
         transaction.changed = true;

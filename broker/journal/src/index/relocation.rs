@@ -1,12 +1,12 @@
 //! Index support for journal compaction: finds the live records in a segment, and updates index entries after
 //! those records are copied.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::collections::LookupMap;
-use corriere_store::StoreError;
+use corriere_store::{StoreError, StoredId};
 
-use super::Index;
+use super::{Index, Operation, Reference, Transaction};
 use crate::format::change::AppendMeta;
 use crate::format::lsn::Lsn;
 use crate::segments::Segment;
@@ -40,13 +40,13 @@ impl Index {
     }
 
     /// Estimates the size of the live records in each segment, keyed by base LSN, without reading any pages.
-    /// Segments without live records are omitted. Segments that hold uncommitted messages are also omitted,
-    /// because compaction cannot move such messages.
+    /// Segments without live records are omitted.
     pub(crate) fn live_bytes(&self) -> LookupMap<Lsn, LiveBytes> {
         let mut live = LookupMap::<_, LiveBytes>::new();
         // The references to a shared record have consecutive ids.
         let mut previous = None;
-        for reference in self.references.values().filter(|it| previous.replace(it.lsn) != Some(it.lsn)) {
+        let references = self.references.values().chain(self.uncommitted.values());
+        for reference in references.filter(|it| previous.replace(it.lsn) != Some(it.lsn)) {
             if let Some(base) = self.segment_of(reference.lsn) {
                 live.entry(base).or_default().resident += u64::from(reference.length);
             }
@@ -65,16 +65,13 @@ impl Index {
             bytes.min_paged = bytes.min_paged.max(owned);
             bytes.max_paged += owned;
         }
-        for base in self.uncommitted.values().filter_map(|it| self.segment_of(it.lsn)) {
-            live.remove(&base);
-        }
         live
     }
 
     /// Returns the LSN and length of each live message record in a segment.
     pub(crate) fn live_records(&mut self, segment: &Segment) -> Result<BTreeSet<(Lsn, u32)>, StoreError> {
         let pages = self.pages().filter(|(_, page)| page.pins().any(|lsn| segment.contains(lsn)));
-        let record = |(_, it): (_, super::Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
+        let record = |(_, it): (_, Reference)| segment.contains(it.lsn).then_some((it.lsn, it.length));
         let mut records: BTreeSet<_> = self.live().filter_map(record).collect();
         for key in pages.map(|(key, _)| key).collect::<Vec<_>>() {
             records.extend(self.paged(&[key])?.into_iter().filter_map(record));
@@ -87,12 +84,39 @@ impl Index {
     /// restored.
     pub(super) fn relocate(&mut self, lsn: Lsn, copy: &AppendMeta) {
         for stored in copy.ids() {
-            if let Some(reference) = self.references.get_mut(&stored) {
-                let original = std::mem::replace(&mut reference.lsn, lsn);
+            let reference = if let Some(reference) = self.references.get_mut(&stored) {
                 self.changed.entry(stored).or_insert(true);
-                self.adjust_live_count(original, -1);
-                self.adjust_live_count(lsn, 1);
+                reference
+            } else if let Some(reference) = self.uncommitted.get_mut(&stored)
+                && let Some(transaction) =
+                    copy.transaction.as_ref().and_then(|id| self.transactions.get_mut(id))
+            {
+                (transaction.changed, transaction.is_relocated) = (true, true);
+                reference
+            } else {
+                continue;
+            };
+            let original = std::mem::replace(&mut reference.lsn, lsn);
+            self.adjust_live_count(original, -1);
+            self.adjust_live_count(lsn, 1);
+        }
+    }
+}
+
+impl Transaction {
+    /// Copies the locations of relocated sends from `uncommitted`, and returns whether there were any. A search for
+    /// each relocated record would take quadratic time in a large transaction.
+    pub(super) fn update_locations(&mut self, uncommitted: &BTreeMap<StoredId, Reference>) -> bool {
+        if !std::mem::take(&mut self.is_relocated) {
+            return false;
+        }
+        for operation in &mut self.operations {
+            if let Operation::Send { stored, reference, .. } = operation
+                && let Some(current) = uncommitted.get(stored)
+            {
+                reference.lsn = current.lsn;
             }
         }
+        true
     }
 }

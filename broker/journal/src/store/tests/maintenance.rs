@@ -73,6 +73,66 @@ fn crash_during_compaction_neither_loses_nor_resurrects_messages() {
     }
 }
 
+/// Builds a store in which each of the `SURVIVORS` belongs to a prepared branch, and is alone in its segment.
+fn store_with_forgotten_branch() -> TestStore {
+    let store = paged(SimFileSystem::new(), 0);
+    for id in 1..=50 {
+        if SURVIVORS.contains(&id) {
+            store.ok(vec![append_op(id, 300, Some(StoreTransaction::Xa(xid())), EnqueueReason::Sent)]);
+        } else {
+            store.ok(send(id));
+            store.ok(remove(id));
+        }
+    }
+    store.ok(vec![StoreOperation::Prepare(xid())]);
+    store.store.checkpoint().unwrap();
+    assert!(store.segments() >= 5);
+    store
+}
+
+fn assert_branch_is_committed(store: &TestStore) {
+    assert_eq!(scan(&store.store).unwrap().iter().map(|it| it.stored.0).collect::<Vec<_>>(), SURVIVORS);
+    for id in SURVIVORS {
+        assert_eq!(store.load(id), Ok(message(id, 300)));
+    }
+}
+
+#[test]
+fn prepared_branch_is_compacted_and_stays_in_doubt_through_a_crash_at_any_point() {
+    let sparse = store_with_forgotten_branch();
+    let open = || paged(sparse.files.crash(CrashMode::Process), 0);
+    let store = open();
+    let before = store.files.operations();
+    store.clean_up();
+    assert!(store.segments() <= 2);
+    for point in before + 1..=store.files.operations() + 1 {
+        let store = open();
+        store.files.crash_at(point, point);
+        store.clean_up();
+        let store = paged(store.files.crash(CrashMode::PowerCut { seed: point }), 0);
+        assert!(scan(&store.store).unwrap().is_empty(), "{point}");
+        store.ok(vec![StoreOperation::Commit(StoreTransaction::Xa(xid()))]);
+        assert_branch_is_committed(&store);
+    }
+}
+
+#[test]
+fn branch_can_end_between_its_compaction_and_the_next_checkpoint() {
+    let end_with = |operation| {
+        let store = store_with_forgotten_branch();
+        store.store.compact();
+        store.store.compact();
+        store.ok(vec![operation]);
+        store.store.checkpoint().unwrap();
+        assert!(store.segments() <= 2);
+        store.restart()
+    };
+    assert_branch_is_committed(&end_with(StoreOperation::Commit(StoreTransaction::Xa(xid()))));
+    let rolled_back = end_with(StoreOperation::Rollback(StoreTransaction::Xa(xid())));
+    assert!(scan(&rolled_back.store).unwrap().is_empty());
+    assert_eq!(rolled_back.segments(), 1);
+}
+
 /// Exercises stale maintenance records. Compaction and paging build their records while other writes are
 /// still queued, so the index has often changed by the time the records are applied.
 #[test]
