@@ -13,5 +13,5 @@
 #[cfg(feature = "opentelemetry")]
 pub use corriere_container::observability::continue_trace;
 pub use corriere_container::observability::{
-    ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, log_filter,
+    ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, LogWriter, log_filter,
 };

@@ -27,6 +27,8 @@ pub mod broker_url;
 #[doc(hidden)]
 pub mod collections;
 #[doc(hidden)]
+pub mod log;
+#[doc(hidden)]
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;

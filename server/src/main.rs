@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
+use corriere::observability::LogWriter;
 
 use crate::commands::{
     Incomplete, backup, broker, destinations, export, messages, migrate, operations, perf, resources,
@@ -97,7 +98,12 @@ enum Command {
 
 fn main() -> ExitCode {
     let Arguments { command, terminal } = Arguments::parse();
-    let Err(error) = run(command, terminal) else { return ExitCode::SUCCESS };
+    let result = run(command, terminal);
+    LogWriter::finish(2, || report(result, terminal))
+}
+
+fn report(result: Result<()>, terminal: Terminal) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
     if !is_closed_output(&error) {
         terminal.report(&error);
     }

@@ -19,6 +19,8 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
+use super::log_writer::LogWriter;
+
 thread_local! {
     static BOOTSTRAP: Cell<Option<DefaultGuard>> = const { Cell::new(None) };
 }
@@ -62,7 +64,7 @@ fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
     // The log format omits spans. Disabling them avoids the cost of two spans per message.
     let events = filter_fn(|metadata| !metadata.is_span()).with_max_level_hint(LevelFilter::TRACE);
     let layer = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
+        .with_writer(|| LogWriter)
         .with_ansi(std::io::stderr().is_terminal())
         // Ignore write errors (full disk, closed pipe): reporting them on the same stream would panic.
         .log_internal_errors(false)

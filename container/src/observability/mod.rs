@@ -11,6 +11,7 @@ mod broker_metrics;
 #[cfg(feature = "prometheus")]
 mod endpoint;
 mod health;
+mod log_writer;
 pub(crate) mod logging;
 mod monitor;
 #[cfg(feature = "opentelemetry")]
@@ -22,5 +23,6 @@ mod sampler;
 pub use corriere_templates::telemetry::propagation::continue_trace;
 pub(crate) use health::Components;
 pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
+pub use log_writer::LogWriter;
 pub use logging::{EscapedFields, log_filter};
 pub(crate) use monitor::Monitor;

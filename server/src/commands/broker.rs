@@ -9,6 +9,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use corriere::Application;
 use corriere::config::Document;
+use corriere::observability::LogWriter;
 use serde_json::json;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::prelude::*;
@@ -60,7 +61,8 @@ impl Options {
         // installs its own handler only after recovery, and only if it has files to reload.
         #[cfg(unix)]
         let _hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
-        let log = tracing_subscriber::fmt::layer().with_writer(io::stderr).log_internal_errors(false);
+        LogWriter::capture_panics();
+        let log = tracing_subscriber::fmt::layer().with_writer(|| LogWriter).log_internal_errors(false);
         let log = if terminal.json {
             log.json().flatten_event(true).boxed()
         } else {
@@ -170,11 +172,12 @@ pub(super) fn set_data_directory(document: &mut Document, data: Option<&str>) ->
     Ok(())
 }
 
-/// Returns a function that prints the URLs of `app`. A closed standard output does not stop the broker.
+/// Returns a function that prints the URLs of `app`. A closed or blocked standard output does not stop the broker.
 fn announce(app: &Application, terminal: Terminal) -> impl FnOnce() + use<> {
     let (listen, admin) = (app.listen_urls(), app.admin_url());
     let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
         .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
         .collect();
-    move || drop(terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")))
+    let print = move || drop(terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")));
+    move || drop(std::thread::Builder::new().spawn(print))
 }

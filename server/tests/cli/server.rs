@@ -1,5 +1,6 @@
 //! Tests of the broker's startup, configuration and shutdown.
 
+use std::io::Write;
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -36,6 +37,19 @@ fn broker_recovers_messages_from_a_database_after_it_was_killed() {
     Server::start(directory.path(), "--config sql.toml").run("send orders before-kill", 0);
     let server = Server::start(directory.path(), "--config sql.toml --data elsewhere");
     assert_eq!(server.run("receive orders", 0), "before-kill\n");
+}
+
+#[test]
+fn broker_starts_serves_and_stops_while_its_log_is_blocked() {
+    let directory = tempdir().unwrap();
+    let (mut log, _unread) = UnixStream::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    assert!((0..1_000_000).any(|_| log.write(&[0; 64]).is_err()), "the socket should fill up");
+    log.set_nonblocking(false).unwrap();
+    let server = Server::start_with_log(directory.path(), "--in-memory", OwnedFd::from(log).into());
+    server.run("send orders unlogged", 0);
+    assert_eq!(server.run("receive orders", 0), "unlogged\n");
+    server.terminate();
 }
 
 #[test]

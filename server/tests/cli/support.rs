@@ -49,9 +49,17 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(directory: &Path, options: &str) -> Self {
+        Self::start_with_log(
+            directory,
+            options,
+            std::fs::File::create(directory.join("broker.log")).unwrap().into(),
+        )
+    }
+
+    pub(crate) fn start_with_log(directory: &Path, options: &str, stderr: Stdio) -> Self {
         let log = directory.join("broker.log");
         let mut command = corriere(directory, &format!("broker --json --listen tcp://127.0.0.1:0 {options}"));
-        command.env("CORRIERE__BROKER__ADMIN", "127.0.0.1:0").stderr(std::fs::File::create(&log).unwrap());
+        command.env("CORRIERE__BROKER__ADMIN", "127.0.0.1:0").stderr(stderr);
         let mut process = command.spawn().unwrap();
         let line = BufReader::new(process.stdout.take().unwrap()).lines().next();
         let line = line.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(log).unwrap())).unwrap();
@@ -85,7 +93,7 @@ impl Server {
     pub(crate) fn terminate(mut self) -> String {
         self.signal(Signal::SIGTERM);
         assert!(self.process.wait().unwrap().success());
-        std::fs::read_to_string(self.directory.join("broker.log")).unwrap()
+        std::fs::read_to_string(self.directory.join("broker.log")).unwrap_or_default()
     }
 }
 

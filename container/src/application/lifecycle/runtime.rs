@@ -6,7 +6,7 @@ use std::process::{ExitCode, Termination};
 use std::time::Duration;
 
 use crate::application::plan::check;
-use crate::observability::logging;
+use crate::observability::{LogWriter, logging};
 
 /// Sets up logging to standard error and runs an async `main` on a multi-threaded runtime. If
 /// `CORRIERE_CHECK` is set, the exit code indicates whether the configuration is valid.
@@ -14,6 +14,7 @@ use crate::observability::logging;
 /// # Panics
 /// Panics if the runtime cannot be created.
 pub fn run_main<F: Future<Output: Termination>>(main: F) -> ExitCode {
+    LogWriter::capture_panics();
     logging::begin_bootstrap();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -31,5 +32,5 @@ pub fn run_main<F: Future<Output: Termination>>(main: F) -> ExitCode {
     logging::flush();
     // If any `CORRIERE_CHECK` validation ran, its results determine the exit code. Several validations may
     // have failed, but `main` can return only one error.
-    check::exit_code().unwrap_or_else(|| output.report())
+    LogWriter::finish(1, || check::exit_code().unwrap_or_else(|| output.report()))
 }
