@@ -238,11 +238,13 @@ async fn directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling()
     let directory = Directory::start(&files);
     let config = format!("{}refresh_interval = '1h'", directory.settings(&files));
     let app = admin_application(&config).start().await.unwrap();
-    let status = |user, password| AdminClient::new(&app).as_user(user, password).call("GET queues", "").0;
+    let status =
+        |user, password: &str| AdminClient::new(&app).as_user(user, password).call("GET queues", "").0;
     assert_eq!(status("ada", "right"), 200);
     drop(directory);
     assert_eq!([status("ada", "right"), status("bob", "right")], [200, 503]);
     // Guesses against the cache count although the directory is down.
-    assert!((0..1_000).any(|_| status("ada", "wrong") == 429));
-    assert!((0..3).any(|_| status("aDa", "wrong") == 429));
+    assert!((0..30).all(|_| status("ada", "old") == 401), "a repeated password is not a guess");
+    assert!((0..1_000).any(|guess| status("ada", &format!("wrong {guess}")) == 429));
+    assert!((0..3).any(|guess| status("aDa", &format!("other {guess}")) == 429));
 }

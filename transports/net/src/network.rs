@@ -298,6 +298,18 @@ impl Network {
         Ok(self.log_in(user, password, None, address).await?.principal)
     }
 
+    /// Returns the number of logins whose password is being hashed or is waiting for that.
+    #[must_use]
+    pub fn waiting_logins(&self) -> usize {
+        self.security().map_or(0, Security::waiting_logins)
+    }
+
+    /// Returns the number of logins that were told to retry, because too many were waiting.
+    #[must_use]
+    pub fn overflowed_logins(&self) -> u64 {
+        self.security().map_or(0, Security::overflowed_logins)
+    }
+
     /// Returns the certificate that the client of `stream` has presented, if clients may log in with one.
     #[must_use]
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS has certificates"))]

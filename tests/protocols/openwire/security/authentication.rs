@@ -45,10 +45,11 @@ async fn all_invalid_credentials_get_the_same_security_error() {
 async fn failed_logins_are_throttled_per_user_and_address() {
     let users = users(&[("ada", PASSWORD), ("bob", PASSWORD)]);
     let network = Network::new(network_options(SecurityOptions { users, ..SecurityOptions::default() }));
+    let wrong: Vec<_> = (0..50).map(|number| format!("wrong {number}")).collect();
     let attempt =
         |user, password, host: u8| network.authenticate(Some(user), Some(password), [10, 0, 0, host].into());
     assert!(join_all((0..50).map(|_| attempt("ada", PASSWORD, 1))).await.iter().all(Result::is_ok));
-    let guesses = join_all((0..50).map(|_| attempt("ada", "wrong", 1))).await;
+    let guesses = join_all(wrong.iter().map(|guess| attempt("ada", guess, 1))).await;
     assert!(guesses.iter().any(|result| matches!(result, Err(AuthenticationError::Throttled))));
     attempt("ada", PASSWORD, 2).await.unwrap();
     attempt("bob", PASSWORD, 1).await.unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -11,10 +12,11 @@ use corriere_core::Destination;
 use corriere_core::provider::ProviderConnection;
 use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 use super::authorized::AuthorizedConnection;
 use super::error::AuthenticationError;
+use super::hashing::HashQueue;
 use super::login::{ClientCertificate, ExternalLogin, ExternalUser, Login};
 use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
@@ -24,9 +26,11 @@ use super::throttle::Throttle;
 use super::users::{User, Users, UsersError, file_error, is_valid_name};
 use crate::source;
 
-/// Maximum number of passwords that may be hashed concurrently. Each hash computation uses one CPU core and
-/// 19 MiB of memory.
-const MAX_CONCURRENT_HASHES: usize = 2;
+const BUSY: AuthenticationError =
+    AuthenticationError::Unavailable("too many logins are waiting; retry later");
+/// How long a password that the directory has rejected is assumed to stay wrong, at most.
+#[cfg(feature = "ldap")]
+const DIRECTORY_VERDICT_SECONDS: u64 = 30;
 
 /// The settings of [`Security`].
 #[derive(Debug, Default)]
@@ -62,12 +66,11 @@ pub struct Security {
     /// Throttles failed logins per IP address and user name. The address is part of the key so that an
     /// attacker on another machine cannot lock the user out.
     attempts: Throttle<(IpAddr, String)>,
-    /// Allows only one login per IP address at a time to wait for the `hashing` semaphore, so that a single
-    /// machine cannot starve other clients.
-    sources: Throttle<IpAddr>,
-    /// Limits the log lines about rejected tokens and certificates, whose logins are not throttled.
+    /// The secret key of the fingerprints by which `attempts` recognizes a wrong password.
+    fingerprints: RandomState,
+    /// Limits the log lines about the rejections that `attempts` does not limit.
     logged_rejections: Throttle<IpAddr>,
-    hashing: Arc<Semaphore>,
+    hashing: HashQueue,
 }
 
 #[derive(Debug)]
@@ -98,9 +101,9 @@ impl Security {
             accounts: Mutex::default(),
             ownership: Arc::default(),
             attempts: Throttle::new(),
-            sources: Throttle::new(),
+            fingerprints: RandomState::new(),
             logged_rejections: Throttle::new(),
-            hashing: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+            hashing: HashQueue::for_this_machine(),
         };
         let users = security.with_fixed_users(file_users.unwrap_or_default())?;
         let accounts = users.iter().map(|(name, user)| (name.to_owned(), security.account(name, user, None)));
@@ -245,12 +248,15 @@ impl Security {
             return Err(AuthenticationError::Invalid);
         }
         let mut failures = self.attempts.lock((source(peer), format!("ldap:{user}"))).await;
-        if !failures.charge(Instant::now()) {
-            return Err(AuthenticationError::Throttled);
-        }
+        // The broker is not told when a password changes in the directory.
+        let period = corriere_core::Clock::system().monotonic().as_secs() / DIRECTORY_VERDICT_SECONDS;
+        let fingerprint = self.fingerprints.hash_one((password, period));
+        failures.begin_attempt(fingerprint, Instant::now())?;
         let verified = ldap.verify(&user, password, peer).await;
-        if matches!(verified, Ok(_) | Err(AuthenticationError::Unavailable(_))) {
-            failures.refund();
+        match verified {
+            Ok(_) | Err(AuthenticationError::Unavailable(_)) => failures.refund(),
+            Err(AuthenticationError::Invalid) => failures.remember_wrong(fingerprint),
+            Err(_) => {}
         }
         self.admit(verified, Some(&user), peer)
     }
@@ -282,48 +288,52 @@ impl Security {
             return Err(AuthenticationError::Invalid);
         }
         let mut failures = self.attempts.lock((source(peer), user.to_owned())).await;
+        let account = self.accounts.lock().get(user).cloned();
+        // A password is known to be wrong only until the user gets a new one.
+        let fingerprint =
+            self.fingerprints.hash_one((password, account.as_ref().map(|it| &it.user.password_hash)));
         // The charge precedes the cache lookup. Otherwise a client could guess at the speed of the cache by
         // abandoning every attempt that does not succeed immediately.
-        if !failures.charge(Instant::now()) {
-            return Err(AuthenticationError::Throttled);
-        }
-        let Some(account) = self.verify(user, password, peer).await else {
-            tracing::warn!(target: "corriere::audit", user, %peer, "authentication failed");
-            return Err(AuthenticationError::Invalid);
+        failures
+            .begin_attempt(fingerprint, Instant::now())
+            .map_err(|reason| self.refuse(user, peer, reason))?;
+        let cached_hash = account.as_ref().and_then(|account| account.cached_hash.get());
+        let is_right = if cached_hash.is_some_and(|hash| hash.matches(password)) {
+            true
+        } else if let Some(place) = self.hashing.join(source(peer)) {
+            let (account, password) = (account.clone(), password.to_owned());
+            place.run(move || verify(account.as_deref(), &password)).await.ok_or(BUSY)?
+        } else {
+            // The attempt was a guess only if it has been compared with the cache.
+            match cached_hash {
+                Some(_) => failures.remember_wrong(fingerprint),
+                None => failures.refund(),
+            }
+            return Err(self.refuse(user, peer, BUSY));
         };
-        failures.refund();
-        Ok(account.principal.clone())
+        if is_right && let Some(account) = account {
+            failures.refund();
+            return Ok(account.principal.clone());
+        }
+        failures.remember_wrong(fingerprint);
+        tracing::warn!(target: "corriere::audit", user, %peer, "authentication failed");
+        Err(AuthenticationError::Invalid)
     }
 
-    async fn verify(&self, user: &str, password: &str, peer: IpAddr) -> Option<Arc<Account>> {
-        let account = self.accounts.lock().get(user).cloned();
-        if account
-            .as_ref()
-            .and_then(|account| account.cached_hash.get())
-            .is_some_and(|hash| hash.matches(password))
-        {
-            return account;
+    /// Logs a refusal that has cost the client nothing, at a limited rate.
+    fn refuse(&self, user: &str, peer: IpAddr, reason: AuthenticationError) -> AuthenticationError {
+        if self.logged_rejections.charge(source(peer), Instant::now()) {
+            tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
         }
-        let turn = self.sources.lock(source(peer)).await;
-        let permit = Arc::clone(&self.hashing).acquire_owned().await.ok()?;
-        let password = password.to_owned();
-        let verification = tokio::task::spawn_blocking(move || {
-            // The closure owns the guards, because it keeps running if the caller is cancelled.
-            let _guards = (turn, permit);
-            let Some(account) = account else {
-                // An unknown user must take as long as a wrong password.
-                drop(std::hint::black_box(Hash::new(&password)));
-                return None;
-            };
-            if !account.user.password_hash.matches(&password) {
-                return None;
-            }
-            if let Ok(hash) = Hash::for_cache(&password) {
-                account.cached_hash.get_or_init(|| hash);
-            }
-            Some(account)
-        });
-        verification.await.ok()?
+        reason
+    }
+
+    pub(crate) fn waiting_logins(&self) -> usize {
+        self.hashing.waiting()
+    }
+
+    pub(crate) fn overflowed_logins(&self) -> u64 {
+        self.hashing.refusals()
     }
 
     /// Wraps a connection so that it accepts only the commands that `principal` is permitted to submit.
@@ -346,5 +356,71 @@ impl Security {
             Arc::clone(&self.ownership),
             eviction,
         )
+    }
+}
+
+/// Checks a password against the full hash, and caches it if it is right. Blocks for some tens of milliseconds.
+fn verify(account: Option<&Account>, password: &str) -> bool {
+    let Some(account) = account else {
+        // An unknown user must take as long as a wrong password.
+        drop(std::hint::black_box(Hash::new(password)));
+        return false;
+    };
+    let is_right = account.user.password_hash.matches(password);
+    if is_right && let Ok(hash) = Hash::for_cache(password) {
+        account.cached_hash.get_or_init(|| hash);
+    }
+    is_right
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
+    fn security() -> Security {
+        Security { hashing: HashQueue::new(1, 1), ..Security::new(SecurityOptions::default()).unwrap() }
+    }
+
+    fn set_password(security: &Security, password: &str) {
+        let user = User { password_hash: Hash::for_cache(password).unwrap(), groups: Vec::new() };
+        security.accounts.lock().insert("device".to_owned(), security.account("device", &user, None));
+    }
+
+    async fn log_in(security: &Security, password: &str) -> Result<(), AuthenticationError> {
+        security.authenticate("device", password, PEER).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn repeated_wrong_password_locks_nobody_out_and_can_become_right() {
+        let security = security();
+        set_password(&security, "current");
+        for _ in 0..30 {
+            assert_eq!(log_in(&security, "other").await, Err(AuthenticationError::Invalid));
+            assert_eq!(log_in(&security, "current").await, Ok(()));
+        }
+        set_password(&security, "other");
+        assert_eq!(log_in(&security, "other").await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn full_queue_charges_only_guesses_against_the_cache() {
+        let security = security();
+        set_password(&security, "right");
+        let place = security.hashing.join(PEER);
+        for _ in 0..30 {
+            assert_eq!(log_in(&security, "right").await, Err(BUSY));
+        }
+        drop(place);
+        assert_eq!(log_in(&security, "right").await, Ok(()));
+
+        let _place = security.hashing.join(PEER);
+        assert_eq!(log_in(&security, "right").await, Ok(()), "a cached password needs no place");
+        let mut results = Vec::new();
+        for guess in 0..100 {
+            results.push(log_in(&security, &guess.to_string()).await);
+        }
+        assert!(results.contains(&Err(AuthenticationError::Throttled)));
     }
 }

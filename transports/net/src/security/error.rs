@@ -16,7 +16,8 @@ pub enum AuthenticationError {
     /// A token or a certificate was rejected for the given reason.
     #[error("{0}")]
     Rejected(&'static str),
-    /// The credentials could not be verified, because the directory or the OIDC provider is unreachable.
+    /// The credentials could not be verified, because too many logins are waiting, or because the directory or the
+    /// OIDC provider is unreachable. The client should retry.
     #[error("{0}")]
     Unavailable(&'static str),
 }

@@ -15,6 +15,7 @@
 mod accounts;
 mod authorized;
 mod error;
+mod hashing;
 mod login;
 mod ownership;
 mod password;

@@ -12,7 +12,7 @@ pub(super) const MAX_PASSWORD_BYTES: usize = 1_024;
 const MAX_MEMORY_COST_KIB: u32 = 1024 * 1024;
 
 /// A salted hash in PHC string format.
-#[derive(Clone, PartialEq, Eq, Deserialize, Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Deserialize, Serialize)]
 #[serde(try_from = "String")]
 pub(super) struct Hash(String);
 

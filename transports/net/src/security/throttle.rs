@@ -1,16 +1,20 @@
 //! Limits the rate of password guesses.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use super::error::AuthenticationError;
+
 /// Number of logins that may fail in quick succession before further attempts are throttled.
 const MAX_BURST: u32 = 10;
 /// Interval at which the failed-login count decreases by one.
 const FAILURE_DECAY: Duration = Duration::from_secs(5);
+/// Number of wrong passwords that are remembered for each key.
+const MAX_WRONG_PASSWORDS: usize = 16;
 
 /// A leaky bucket that tracks the recent failed logins for one throttle key, such as an IP address and user
 /// name.
@@ -18,12 +22,41 @@ const FAILURE_DECAY: Duration = Duration::from_secs(5);
 pub(super) struct Failures {
     /// The time at which the failed-login count will have decayed to zero.
     until: Instant,
+    /// The fingerprints of the latest wrong passwords.
+    wrong: VecDeque<u64>,
 }
 
 impl Failures {
+    fn new(now: Instant) -> Self {
+        Self { until: now, wrong: VecDeque::new() }
+    }
+
+    /// Charges a login whose password has the given `fingerprint`, and returns an error if the password must not be
+    /// checked. Repeating a wrong password is not a guess, so it is free.
+    pub(super) fn begin_attempt(
+        &mut self,
+        fingerprint: u64,
+        now: Instant,
+    ) -> Result<(), AuthenticationError> {
+        // The limit comes first. Otherwise the error would let a throttled client search for the wrong passwords.
+        if !self.charge(now) {
+            return Err(AuthenticationError::Throttled);
+        }
+        if self.wrong.contains(&fingerprint) {
+            self.refund();
+            return Err(AuthenticationError::Invalid);
+        }
+        Ok(())
+    }
+
+    pub(super) fn remember_wrong(&mut self, fingerprint: u64) {
+        self.wrong.truncate(MAX_WRONG_PASSWORDS - 1);
+        self.wrong.push_front(fingerprint);
+    }
+
     /// Records a login attempt as failed before its password is checked. If the login succeeds, the caller
     /// must call `refund`. Returns `false` and records nothing if the failure limit has been reached.
-    pub(super) fn charge(&mut self, now: Instant) -> bool {
+    fn charge(&mut self, now: Instant) -> bool {
         let until = self.until.max(now) + FAILURE_DECAY;
         let is_allowed = until <= now + FAILURE_DECAY * MAX_BURST;
         if is_allowed {
@@ -73,7 +106,7 @@ impl<K: Eq + Hash> Throttle<K> {
             let retained = keys.len();
             keys.reserve(retained);
         }
-        Arc::clone(keys.entry(key).or_insert_with(|| Arc::new(Mutex::new(Failures { until: now }))))
+        Arc::clone(keys.entry(key).or_insert_with(|| Arc::new(Mutex::new(Failures::new(now)))))
     }
 }
 
@@ -90,9 +123,23 @@ mod tests {
     }
 
     #[test]
+    fn throttled_client_cannot_tell_a_remembered_password_from_any_other() {
+        let now = Instant::now();
+        let mut failures = Failures::new(now);
+        for guess in 0..10 {
+            failures.begin_attempt(guess, now).unwrap();
+            failures.remember_wrong(guess);
+        }
+        assert_eq!(
+            [0, 99].map(|guess| failures.begin_attempt(guess, now)),
+            [Err(AuthenticationError::Throttled); 2]
+        );
+    }
+
+    #[test]
     fn failed_login_count_decays_over_time_and_is_not_reset_by_a_successful_login() {
         let start = Instant::now();
-        let mut failures = Failures { until: start };
+        let mut failures = Failures::new(start);
         assert_eq!((0..100).filter(|_| failures.charge(start)).count(), 10);
         let later = start + FAILURE_DECAY;
         assert!(failures.charge(later));
