@@ -28,6 +28,7 @@ pub mod mapping;
 mod network;
 mod protocol;
 mod protocols;
+mod proxy;
 mod registry;
 #[cfg(feature = "security")]
 pub mod security;

@@ -9,6 +9,7 @@ use corriere_core::user_info::redact_user_info;
 use crate::bind_error::BindError;
 use crate::network::Network;
 use crate::protocol::{ListenOptions, Protocol};
+use crate::proxy::Proxies;
 
 /// A parsed listen URL of protocol `P`.
 #[derive(Debug)]
@@ -93,6 +94,17 @@ impl<P: Protocol> ListenUrl<P> {
             UrlOption {
                 name: "needClientAuth",
                 set: |options, value| flag(value).map(|flag| options.need_client_auth = Some(flag)),
+            },
+            UrlOption {
+                name: "proxyProtocolFrom",
+                set: |options, value| {
+                    #[cfg(feature = "udp")]
+                    if P::USES_DATAGRAMS {
+                        return Err("absent, because the PROXY protocol requires TCP");
+                    }
+                    options.proxies = Proxies::parse(value)?;
+                    Ok(())
+                },
             },
         ];
         known.extend(P::URL_OPTIONS.iter().map(|option| UrlOption { name: option.name, set: option.set }));

@@ -4,6 +4,7 @@
 pub(crate) mod datagram;
 
 use std::io;
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,10 @@ use crate::client::{Client, shutdown_requested};
 use crate::listen_url::{Encryption, ListenUrl};
 use crate::network::{Network, listen_on};
 use crate::protocol::Protocol;
+use crate::proxy::{self, Proxies};
 use crate::stream::Stream;
+
+const NOT_LOCAL: &str = "clients on other machines require users or `broker.allow_anonymous`";
 
 /// A socket that accepts the clients of one [`Protocol`]. Dropping the listener shuts it down in the
 /// background; use [`Listener::stop`] to wait for the shutdown.
@@ -62,6 +66,7 @@ impl Listener {
             network,
             encryption,
             maximum_connections: options.maximum_connections,
+            proxies: options.proxies,
             stopping: stopping.subscribe(),
         });
         let accept_task = Mutex::new(Some(match socket {
@@ -136,6 +141,7 @@ struct AcceptLoop<P> {
     network: Network,
     encryption: Encryption,
     maximum_connections: Option<usize>,
+    proxies: Proxies,
     stopping: watch::Receiver<bool>,
 }
 
@@ -156,9 +162,10 @@ impl<P: Protocol> AcceptLoop<P> {
                         connections.spawn(Arc::clone(&self).serve(socket, peer, permit));
                     }
                     Err(reason) => {
-                        tracing::warn!(%peer, "connection rejected: {reason}");
                         if let Some(permit) = self.network.reserve_rejection() {
                             rejections.spawn(Arc::clone(&self).reject(socket, peer, reason, permit));
+                        } else {
+                            tracing::warn!(%peer, "connection rejected: {reason}");
                         }
                     }
                 },
@@ -184,12 +191,36 @@ impl<P: Protocol> AcceptLoop<P> {
         }
     }
 
-    async fn serve(self: Arc<Self>, socket: TcpStream, address: SocketAddr, _permit: OwnedSemaphorePermit) {
+    async fn serve(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr, _permit: OwnedSemaphorePermit) {
+        let Some(address) = self.client_address(&mut socket, peer).await else { return };
         let Some(stream) = self.encrypt(socket, address).await else { return };
+        // Binding to loopback does not keep out the clients of a local proxy.
+        if address != peer && self.network.is_local_only() && !address.ip().to_canonical().is_loopback() {
+            tracing::warn!(peer = %address, "connection rejected: {NOT_LOCAL}");
+            return Arc::clone(&self.protocol).reject(stream, NOT_LOCAL.to_owned()).await;
+        }
         let client = self.new_client(address);
         #[cfg(feature = "security")]
         let client = client.with_certificate(self.network.client_certificate(&stream));
         self.serve_client(stream, Arc::new(client)).await;
+    }
+
+    /// Returns the address in the PROXY header if `peer` is a listed proxy, and otherwise `peer`. If the header cannot
+    /// be read, logs the error and returns `None`.
+    async fn client_address(&self, socket: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
+        if !self.proxies.contains(peer.ip()) {
+            return Some(peer);
+        }
+        // The box keeps this state out of every connection's task.
+        match Box::pin(proxy::read_header(socket)).await {
+            Ok(client) => return Some(client.unwrap_or(peer)),
+            // Health checks connect and close without a header.
+            Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
+                tracing::debug!(%peer, %error, "proxy disconnected before its header");
+            }
+            Err(error) => tracing::warn!(%peer, "connection rejected: {error} (proxyProtocolFrom)"),
+        }
+        None
     }
 
     fn new_client(&self, address: SocketAddr) -> Client {
@@ -214,11 +245,13 @@ impl<P: Protocol> AcceptLoop<P> {
 
     async fn reject(
         self: Arc<Self>,
-        socket: TcpStream,
+        mut socket: TcpStream,
         peer: SocketAddr,
         reason: String,
         _permit: OwnedSemaphorePermit,
     ) {
+        let Some(peer) = self.client_address(&mut socket, peer).await else { return };
+        tracing::warn!(%peer, "connection rejected: {reason}");
         if let Some(stream) = self.encrypt(socket, peer).await {
             Arc::clone(&self.protocol).reject(stream, reason).await;
         }
@@ -235,8 +268,8 @@ impl<P: Protocol> AcceptLoop<P> {
             Encryption::None => Some(socket.into()),
             #[cfg(feature = "tls")]
             Encryption::Tls { tls, is_mutual, is_negotiated } => {
-                use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
-                let socket = if *is_negotiated { self.protocol.negotiate_tls(socket).await? } else { socket };
+                let socket =
+                    if *is_negotiated { self.protocol.negotiate_tls(socket, peer).await? } else { socket };
                 // The box frees the handshake state, which would otherwise enlarge every connection's task.
                 match Box::pin(tls.accept(socket, *is_mutual)).await {
                     Ok(stream) => return Some(stream),

@@ -243,11 +243,16 @@ impl Network {
     /// the error message.
     pub fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
         match candidates.iter().find(|candidate| !candidate.ip().is_loopback()) {
-            Some(&address) if !self.has_users() && !self.0.options.allow_anonymous => {
+            Some(&address) if self.is_local_only() => {
                 Err(BindError::NotLoopback { url: url.to_owned(), address })
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the broker relies on being unreachable from other machines.
+    pub(crate) fn is_local_only(&self) -> bool {
+        !self.has_users() && !self.0.options.allow_anonymous
     }
 
     /// Acquires a permit for one connection. If the connection limit has been reached, returns an error

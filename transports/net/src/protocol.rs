@@ -1,5 +1,6 @@
 //! The interface between a network listener and the wire protocol that it serves.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -7,6 +8,7 @@ use corriere_core::url_option::UrlOption;
 use tokio::net::TcpStream;
 
 use crate::client::Client;
+use crate::proxy::Proxies;
 use crate::stream::{Stream, WebSocketMessage};
 
 /// The server side of a wire protocol.
@@ -36,7 +38,7 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// Answers a datagram from an address that has no connection.
     #[cfg(feature = "udp")]
-    fn greet(&self, _address: std::net::SocketAddr, _datagram: &[u8]) -> crate::Greeting {
+    fn greet(&self, _address: SocketAddr, _datagram: &[u8]) -> crate::Greeting {
         crate::Greeting::Ignore
     }
 
@@ -50,7 +52,7 @@ pub trait Protocol: Send + Sync + 'static {
     /// Talks to a client until both sides have agreed to start TLS, and returns the socket for the handshake. Returns
     /// `None` if the client has been rejected. Called only if [`Self::HAS_STARTTLS`] is set. Implementations must apply
     /// their own timeout, and must not retain any input.
-    async fn negotiate_tls(&self, socket: TcpStream) -> Option<TcpStream> {
+    async fn negotiate_tls(&self, socket: TcpStream, _peer: SocketAddr) -> Option<TcpStream> {
         Some(socket)
     }
 
@@ -59,7 +61,7 @@ pub trait Protocol: Send + Sync + 'static {
     /// timeout expires.
     async fn serve(self: Arc<Self>, stream: Stream, client: Arc<Client>);
 
-    /// Rejects a client because a connection limit has been reached, and sends `reason` as the error message.
+    /// Rejects a client before its login, usually at a connection limit, and sends `reason` as the error message.
     /// Implementations must apply their own timeout.
     async fn reject(self: Arc<Self>, stream: Stream, reason: String);
 }
@@ -71,6 +73,7 @@ pub struct ListenOptions<T> {
     pub maximum_connections: Option<usize>,
     /// Whether TLS clients must present a certificate. Default: `true` if a client CA is configured.
     pub need_client_auth: Option<bool>,
+    pub(crate) proxies: Proxies,
     /// The protocol's options.
     pub protocol: T,
 }

@@ -1,5 +1,6 @@
 //! Plugs XMPP into the shared network layer.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -51,8 +52,8 @@ impl Protocol for Xmpp {
         },
     }];
 
-    async fn negotiate_tls(&self, mut socket: TcpStream) -> Option<TcpStream> {
-        let (peer, mut encoder) = (socket.peer_addr().ok()?, Encoder::default());
+    async fn negotiate_tls(&self, mut socket: TcpStream, peer: SocketAddr) -> Option<TcpStream> {
+        let mut encoder = Encoder::default();
         let negotiation = handshake::limit_time(handshake::negotiate_tls(&mut socket, &mut encoder));
         let Err(error) = negotiation.await else { return Some(socket) };
         connection::report(&error, peer, &mut encoder);

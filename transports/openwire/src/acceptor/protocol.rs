@@ -141,7 +141,7 @@ mod tests {
         let section = text.split("### Listening").nth(1).and_then(|rest| rest.split("\n#").next());
         let rows = section.expect("docs should have a Listening section").lines();
         let documented = rows.filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-        let common = ["maximumConnections", "needClientAuth"];
+        let common = ["maximumConnections", "needClientAuth", "proxyProtocolFrom"];
         assert!(documented.eq(common.into_iter().chain(OPTIONS.iter().map(|option| option.name))));
     }
 
