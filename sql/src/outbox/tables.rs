@@ -238,13 +238,13 @@ fn row_limit(average_size: usize) -> usize {
     (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)
 }
 
-/// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
 /// Returns the longest time that a valid relay lease can have left. A lease with more was taken before the database's
 /// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
 fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }
 
+/// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
 fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
 }

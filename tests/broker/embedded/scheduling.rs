@@ -194,3 +194,29 @@ async fn check_shuffled_backlog(name: &str, messages: u64) {
     assert_eq!(broker.schedules(), []);
     broker.stop();
 }
+
+#[tokio::test]
+async fn schedule_follows_a_step_while_idle_and_its_correction_during_a_restart() {
+    let (start, hour) = (Clock::system().now(), Duration::from_hours(1));
+    let (files, clock) = (SimFileSystem::new(), Clock::manual(start));
+    let running = PagingBroker::start("clock-step", &files, &clock).await;
+    let (session, mut message) = (running.session(AcknowledgeMode::Client).await, Message::text("tick"));
+    let consumer = session.create_consumer(&orders()).await.unwrap();
+    Schedule::cron("0 * * * *").apply_to(&mut message);
+    session.send(&orders(), &message, &SendOptions::default()).await.unwrap();
+    clock.set(start.saturating_add(1_000_000 * hour));
+    with_timeout(consumer.receive()).await.unwrap().unwrap().acknowledge().await.unwrap();
+    running.broker.stop();
+
+    clock.set(start);
+    let running = PagingBroker::start("clock-step", &files, &clock).await;
+    let consumer = running.session(AcknowledgeMode::Auto).await.create_consumer(&orders()).await.unwrap();
+    // The job gets its new time only when it has been paged in.
+    with_timeout(async {
+        while consumer.receive_no_wait().await.unwrap().is_none() {
+            clock.advance(hour);
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}

@@ -116,7 +116,7 @@ fn destination_options_are_not_part_of_the_destination_name() {
 }
 
 #[test]
-fn clock_never_moves_backwards() {
+fn steady_time_never_moves_backwards() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, with_expiration(&orders, 1, harness.now.0 + 10));

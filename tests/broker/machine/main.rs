@@ -9,6 +9,7 @@ mod allowances;
 mod backoff;
 mod bounded_work;
 mod browsing;
+mod clock_steps;
 mod commands;
 mod dead_letters;
 mod deletion;

@@ -61,7 +61,8 @@ pub(crate) async fn scheduled_message_is_cancelled_in_the_outbox_and_in_the_brok
         }
         let id = send.convert_and_send_in(&mut transaction, &1).await.unwrap();
         if is_held_back {
-            transaction.execute("UPDATE corriere_outbox SET retry_at = 9000000000000000").await.unwrap();
+            // This is the longest delay that the relay honours.
+            transaction.execute("UPDATE corriere_outbox SET retry_at = created_at + 60000").await.unwrap();
         }
         transaction.commit().await.unwrap();
         id
@@ -90,6 +91,21 @@ pub(crate) async fn scheduled_message_is_cancelled_in_the_outbox_and_in_the_brok
 
     assert!(!cancel("timeouts", send(None, true).await).await, "the message has no schedule");
     fixture.wait_for_count("corriere_outbox", 1).await;
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn relay_continues_after_the_database_clock_is_set_back(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let mut transaction = fixture.pool.begin().await.unwrap();
+    fixture.template.to("orders").group("a").convert_and_send_in(&mut transaction, &1).await.unwrap();
+    // These times were written while the clock was a day ahead.
+    transaction.execute("UPDATE corriere_outbox SET retry_at = created_at + 86400000").await.unwrap();
+    let lease = "UPDATE corriere_outbox_lease SET holder = 'crashed', \
+                 expires_at = (SELECT MAX(retry_at) FROM corriere_outbox)";
+    transaction.execute(lease).await.unwrap();
+    transaction.commit().await.unwrap();
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.drain("orders").await.len(), 1);
     fixture.app.stop().await;
 }
 

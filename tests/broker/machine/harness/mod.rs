@@ -13,6 +13,7 @@ use corriere_broker::machine::{
 };
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
+use corriere_core::time::Moment;
 use corriere_core::{Destination, Message, RedeliveryPolicy, SessionId, SubscriptionId, Timestamp};
 use corriere_store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
@@ -39,6 +40,8 @@ pub(crate) struct Consumer {
 pub(crate) struct Harness {
     pub(crate) machine: Machine,
     pub(crate) now: Timestamp,
+    /// How far the wall clock is ahead of `now`.
+    pub(crate) skew_millis: i64,
     /// Batches that the store has not completed.
     pub(crate) pending_batches: VecDeque<BatchId>,
     /// One flag per entry in `pending_batches`: `true` if the batch moves a message between destinations.
@@ -127,6 +130,7 @@ impl Harness {
             marks: BTreeMap::new(),
             attempts: Vec::new(),
             now: NOW,
+            skew_millis: 0,
             pending_batches: VecDeque::new(),
             moves: VecDeque::new(),
             operations: Vec::new(),
@@ -144,7 +148,7 @@ impl Harness {
     }
 
     pub(crate) fn step(&mut self, input: Input) {
-        let effects = self.machine.step(self.now, input);
+        let effects = self.machine.step(Moment { steady: self.now, skew_millis: self.skew_millis }, input);
         self.apply_effects(effects);
         while !self.store_paused && !self.pending_batches.is_empty() {
             self.complete_batch(Ok(()));
