@@ -10,6 +10,7 @@ use axum::http::request::Parts;
 use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueHandle};
 use corriere_core::provider::{Provider, RemotePeer};
 use corriere_core::quota::Account;
+use corriere_core::time::Moment;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
 use corriere_net::security::{AccessDenied, Permission, Principal};
 use corriere_net::{Client, Network};
@@ -46,6 +47,10 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn now(&self) -> Timestamp {
         self.broker.clock().now()
+    }
+
+    pub(crate) fn moment(&self) -> Moment {
+        self.broker.clock().moment()
     }
 
     /// Returns a factory for in-process connections. These connections bypass authorisation, so only an import

@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use corriere_broker::DestinationStats;
+use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
 use crate::model::{Rates, Sample};
@@ -19,6 +20,8 @@ const RATE_SAMPLES: usize = 3;
 
 #[derive(Debug, Default)]
 pub(crate) struct History {
+    /// The steady time of the newest sample.
+    sampled_at: Option<Timestamp>,
     total: VecDeque<Sample>,
     destinations: HashMap<Destination, Series>,
 }
@@ -32,8 +35,9 @@ struct Series {
 
 impl History {
     /// Adds a sample for each existing destination and discards the history of deleted destinations.
-    pub(crate) fn record(&mut self, now: Timestamp, current: Vec<(Destination, DestinationStats)>) {
-        let elapsed = self.total.back().map(|last| now.since(Timestamp(last.time)));
+    pub(crate) fn record(&mut self, now: impl Into<Moment>, current: Vec<(Destination, DestinationStats)>) {
+        let now = now.into();
+        let elapsed = self.sampled_at.replace(now.steady).map(|last| now.steady.since(last));
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
             return;
         }
@@ -43,7 +47,7 @@ impl History {
         };
         let capacity = (MAX_TOTAL_SAMPLES / current.len().max(1)).clamp(RATE_SAMPLES, MAX_SAMPLES);
         let mut previous = std::mem::take(&mut self.destinations);
-        let mut total = Sample { time: now.0, ..Sample::default() };
+        let mut total = Sample { time: now.wall().0, ..Sample::default() };
         for (destination, stats) in current {
             let Series { last, mut samples } = previous.remove(&destination).unwrap_or_default();
             let rates = Rates {
@@ -54,7 +58,8 @@ impl History {
             total.in_flight += stats.in_flight;
             total.rates.enqueued += rates.enqueued;
             total.rates.acknowledged += rates.acknowledged;
-            let sample = Sample { time: now.0, pending: stats.pending, in_flight: stats.in_flight, rates };
+            let sample =
+                Sample { time: now.wall().0, pending: stats.pending, in_flight: stats.in_flight, rates };
             push(&mut samples, sample, capacity);
             self.destinations.insert(destination, Series { last: stats, samples });
         }

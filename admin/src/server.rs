@@ -128,7 +128,7 @@ async fn run(
             _ = &mut stop => break,
             _ = ticks.tick() => {
                 let stats = context.broker.status().destinations.into_iter().map(|it| (it.destination, it.stats));
-                context.history.lock().record(context.now(), stats.collect());
+                context.history.lock().record(context.moment(), stats.collect());
                 context.leases.remove_expired();
             }
             Some(_) = connections.join_next() => {}
