@@ -77,6 +77,31 @@ groups:
         annotations:
           summary: "{{ $labels.destination }} holds {{ $value }} dead letters."
           runbook_url: docs/guide/runbook.md#corrieredeadletters
+      - alert: CorriereBranchInDoubt
+        expr: corriere_branch_in_doubt_seconds > 600
+        labels: { severity: warning }
+        annotations:
+          summary: "The XA branch {{ $labels.xid }} has been in doubt for {{ $value | humanizeDuration }}."
+          runbook_url: docs/guide/runbook.md#corrierebranchindoubt
+      - alert: CorriereClockStepped
+        expr: increase(corriere_clock_steps_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The system clock of {{ $labels.instance }} has stepped."
+          runbook_url: docs/guide/runbook.md#corriereclockstepped
+      - alert: CorriereLogLinesDropped
+        expr: increase(corriere_log_dropped_lines_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its log, and is dropping lines."
+          runbook_url: docs/guide/runbook.md#corriereloglinesdropped
+      - alert: CorriereLoginsOverflowing
+        expr: increase(corriere_logins_overflowed_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is refusing logins, because too many are waiting."
+          runbook_url: docs/guide/runbook.md#corriereloginsoverflowing
       - alert: CorriereBridgeDown
         expr: corriere_bridge_up == 0
         for: 5m

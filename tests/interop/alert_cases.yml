@@ -89,6 +89,23 @@ tests:
           - { labels: '{alertname="CorriereQueueStalled", destination="orders"}', value: 1 }
           - { labels: '{alertname="CorriereProducersBlocked", destination="busy"}', value: 1 }
           - { labels: '{alertname="CorriereDeadLetters", destination="DLQ.orders"}', value: 1 }
+  - name: a branch is forgotten, the clock steps, the log blocks, and one crowd of logins does not end
+    interval: 1m
+    input_series:
+      - { series: 'corriere_branch_in_doubt_seconds{xid="XID:1:61:01"}', values: 60+60x20 }
+      - { series: corriere_clock_steps_total, values: 1x10 3x10 }
+      - { series: corriere_log_dropped_lines_total, values: 0x10 0+50x10 }
+      - { series: 'corriere_logins_overflowed_total{instance="flooded"}', values: 0+100x20 }
+      - { series: 'corriere_logins_overflowed_total{instance="restarted"}', values: 0x15 900x5 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 8m, exp_samples: [] }
+      - expr: count by (alertname, instance, xid) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="CorriereBranchInDoubt", xid="XID:1:61:01"}', value: 1 }
+          - { labels: '{alertname="CorriereClockStepped"}', value: 1 }
+          - { labels: '{alertname="CorriereLogLinesDropped"}', value: 1 }
+          - { labels: '{alertname="CorriereLoginsOverflowing", instance="flooded"}', value: 1 }
   - name: a backlog counts only if it is long and growing
     interval: 1m
     input_series:

@@ -6,11 +6,13 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::{BranchState, DestinationStatus, DurableSubscription};
-use corriere_core::DiscardReason;
+use corriere_broker::{BranchState, BranchStatus, DestinationStatus, DurableSubscription};
+use corriere_core::log::DROPPED_LINES;
+use corriere_core::{Clock, DiscardReason};
 
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
@@ -19,6 +21,10 @@ use crate::model::{DestinationInfo, MemberInfo, QuotaInfo};
 
 /// The number of quotas that the metrics report. External logins can supply any number of user names.
 const MAX_QUOTA_SERIES: usize = 500;
+/// The number of prepared XA branches that the metrics name.
+const MAX_BRANCH_SERIES: usize = 20;
+/// The age from which a prepared XA branch is named. Otherwise every scrape of a busy broker would create series.
+const MIN_BRANCH_AGE_SECONDS: u64 = 60;
 
 /// The definition of a per-destination metric: its name, its help text and a function that reads its value.
 type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
@@ -92,6 +98,8 @@ pub(super) async fn metrics(caller: Caller) -> Response {
             "Messages dropped without being consumed or dead-lettered.",
             totals,
         );
+        add_branches(&mut text, &caller, &branches);
+        add_environment(&mut text, &caller);
         add_bridges(&mut text, &context.application.as_ref().map(|it| it.bridges()).unwrap_or_default());
         add_members(&mut text, &caller.members());
     }
@@ -142,6 +150,38 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     );
 
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
+}
+
+fn add_branches(text: &mut Exposition, caller: &Caller, branches: &[BranchStatus]) {
+    let ages = branches.iter().filter(|it| it.state == BranchState::Prepared).map(|it| {
+        let age = match it.prepared_at {
+            Some(time) => caller.context.now().since(time),
+            None => caller.context.started.elapsed(),
+        };
+        (labels(&[("xid", &it.xid.to_string())]), age.as_secs())
+    });
+    let oldest = ages.filter(|(_, age)| *age >= MIN_BRANCH_AGE_SECONDS).take(MAX_BRANCH_SERIES);
+    text.add("branch_in_doubt_seconds", "Time since the XA branch was prepared or recovered.", oldest);
+}
+
+fn add_environment(text: &mut Exposition, caller: &Caller) {
+    let network = &caller.context.network;
+    for (name, help, value) in [
+        ("clock_steps_total", "Steps of the system clock by a second or more.", Clock::system_steps()),
+        (
+            "log_dropped_lines_total",
+            "Log lines that could not be written.",
+            DROPPED_LINES.load(Ordering::Relaxed),
+        ),
+        ("logins_waiting", "Logins that wait for their password check.", network.waiting_logins() as u64),
+        (
+            "logins_overflowed_total",
+            "Logins refused because too many were waiting.",
+            network.overflowed_logins(),
+        ),
+    ] {
+        text.add(name, help, [("", value)]);
+    }
 }
 
 fn add_bridges(text: &mut Exposition, bridges: &[BridgeMetrics]) {

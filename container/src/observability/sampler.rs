@@ -3,9 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use corriere_core::DiscardReason;
+use corriere_core::log::DROPPED_LINES;
+use corriere_core::{Clock, DiscardReason};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
@@ -53,6 +55,10 @@ impl Sampler {
     pub(super) fn sample(&self) {
         let Phase::Running(components) = self.health.phase() else { return };
         self.sample_listeners(&components.listeners);
+        describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");
+        counter!("corriere_clock_steps_total").absolute(Clock::system_steps());
+        describe_counter!("corriere_log_dropped_lines_total", "Log lines that could not be written.");
+        counter!("corriere_log_dropped_lines_total").absolute(DROPPED_LINES.load(Ordering::Relaxed));
         describe_counter!(
             "corriere_discarded_messages_total",
             "Messages dropped without being consumed or dead-lettered."

@@ -65,6 +65,9 @@ def api(path, parameters):
 
 
 def has_data(query):
+    # This metric has a series only after a branch has been in doubt for a minute, but it is always declared.
+    if query == "corriere_branch_in_doubt_seconds":
+        return bool(api("metadata", {"metric": query}))
     for name, value in VARIABLES.items():
         query = query.replace(name, value)
     # This function is Grafana's, and stands for a call to another endpoint.
