@@ -13,6 +13,7 @@ export const STALL_LABELS = {
   flow_control: "Flow control",
   paused: "Paused",
   blocked_group: "Blocked group",
+  other: "Waiting",
   open_transaction: "Open transaction",
   prepared_branch: "Prepared branch",
   unacknowledged: "Unacknowledged",

@@ -104,10 +104,11 @@ mod tests {
     #[test]
     fn rates_are_computed_from_counters_and_old_samples_are_dropped() {
         let (mut history, queue) = (History::default(), Destination::queue("orders").unwrap());
-        let stats = |step: u64| DestinationStats {
-            enqueued: step * 10,
-            acknowledged: step * 4,
-            ..Default::default()
+        let stats = |step: u64| {
+            let mut stats = DestinationStats::default();
+            stats.enqueued = step * 10;
+            stats.acknowledged = step * 4;
+            stats
         };
         for step in 0..500 {
             history.record(Timestamp(step * 2000), vec![(queue.clone(), stats(step))]);

@@ -79,6 +79,7 @@ impl FromStr for AckMode {
 #[error(
     "`{found}` is not an acknowledge mode; expected `auto`, `client`, `dups_ok`, `individual`, `transacted` or `manual`"
 )]
+#[non_exhaustive]
 pub struct AckModeError {
     /// The invalid input.
     pub found: String,

@@ -178,6 +178,7 @@ pub enum Advisory {
 
 /// A connection, as described by an [`Advisory`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConnectionDetails {
     /// The connection id.
     pub id: Arc<str>,
@@ -189,8 +190,17 @@ pub struct ConnectionDetails {
     pub address: Option<Arc<str>>,
 }
 
+impl ConnectionDetails {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(id: Arc<str>) -> Self {
+        Self { id, client_id: None, user: None, address: None }
+    }
+}
+
 /// A consumer, as described by an [`Advisory`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConsumerDetails {
     /// The broker's id for the consumer, in the form `<connection id>:<session>:<consumer>`.
     pub id: Arc<str>,
@@ -210,6 +220,24 @@ pub struct ConsumerDetails {
     pub is_browser: bool,
     /// Whether the consumer belongs to an ActiveMQ network connector.
     pub is_network: bool,
+}
+
+impl ConsumerDetails {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(id: Arc<str>, connection_id: Arc<str>, destination: Destination) -> Self {
+        Self {
+            id,
+            connection_id,
+            destination,
+            selector: None,
+            client_id: None,
+            subscription_name: None,
+            priority: 0,
+            is_browser: false,
+            is_network: false,
+        }
+    }
 }
 
 impl Advisory {

@@ -16,6 +16,7 @@ pub mod provider;
 pub mod redelivery;
 pub mod schedule;
 pub mod selector;
+mod setters;
 pub mod time;
 pub mod xa;
 

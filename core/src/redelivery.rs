@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use crate::setters::setters;
 use crate::time::Timestamp;
 
 /// The redelivery policy of a subscription, destination or broker. The broker enforces it.
 ///
 /// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct RedeliveryPolicy {
     /// Number of redeliveries before a message is dead-lettered, or `None` for no limit. Default: 6.
     pub maximum_redeliveries: Option<u32>,
@@ -45,6 +47,7 @@ impl Default for RedeliveryPolicy {
 /// Per-subscription or per-destination overrides for a [`RedeliveryPolicy`]. A field that is `None` inherits
 /// its value from the base policy.
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct RedeliveryOverrides {
     /// See [`RedeliveryPolicy::maximum_redeliveries`]. `Some(None)` allows unlimited redeliveries.
     pub maximum_redeliveries: Option<Option<u32>>,
@@ -63,6 +66,16 @@ pub struct RedeliveryOverrides {
 }
 
 impl RedeliveryOverrides {
+    setters! {
+        with_maximum_redeliveries(maximum_redeliveries: Option<u32>);
+        with_initial_delay(initial_delay: Duration);
+        with_delay(delay: Duration);
+        with_backoff_multiplier(backoff_multiplier: Option<f64>);
+        with_maximum_delay(maximum_delay: Option<Duration>);
+        with_jitter_percent(jitter_percent: u8);
+        with_non_blocking(non_blocking: bool);
+    }
+
     /// Returns these overrides, with every unset field taken from `base`.
     #[must_use]
     pub fn or(&self, base: &Self) -> Self {
@@ -107,6 +120,16 @@ impl From<RedeliveryPolicy> for RedeliveryOverrides {
 }
 
 impl RedeliveryPolicy {
+    setters! {
+        with_maximum_redeliveries(maximum_redeliveries: Option<u32>);
+        with_initial_delay(initial_delay: Duration);
+        with_delay(delay: Duration);
+        with_backoff_multiplier(backoff_multiplier: Option<f64>);
+        with_maximum_delay(maximum_delay: Option<Duration>);
+        with_jitter_percent(jitter_percent: u8);
+        with_non_blocking(non_blocking: bool);
+    }
+
     /// Returns `true` if a message that failed `failed_deliveries` times has no redeliveries left.
     #[must_use]
     pub fn is_exhausted(&self, failed_deliveries: u32) -> bool {

@@ -327,7 +327,7 @@ impl MessageStore for ReplicatedStore {
 
     fn disk_usage(&self) -> Option<DiskUsage> {
         let Session { journal, directory, store_limit, .. } = &*self.0;
-        Some(DiskUsage { directory: directory.clone(), used: journal.used_bytes(), limit: *store_limit })
+        Some(DiskUsage::new(directory.clone(), journal.used_bytes(), *store_limit))
     }
 
     fn report_reserve(&self) {

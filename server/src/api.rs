@@ -182,7 +182,7 @@ impl Api {
             "the broker requires a login: pass --user or --certificate, or set CORRIERE_TOKEN"
         );
         match parse(response.into_body()) {
-            Ok(ErrorResponse { error }) => bail!(error),
+            Ok(ErrorResponse { error, .. }) => bail!(error),
             Err(_) => bail!("{} responded with HTTP {status}", self.url),
         }
     }

@@ -111,12 +111,14 @@ impl Cluster for Member {
 
     fn members(&self) -> Vec<MemberInfo> {
         let members = self.node.get().map(|node| node.status().members).unwrap_or_default();
-        let describe = |it: corriere_replication::MemberStatus| MemberInfo {
-            name: it.name,
-            address: it.address,
-            role: it.role.to_string(),
-            is_up: it.is_up,
-            lag: it.lag,
+        let describe = |it: corriere_replication::MemberStatus| {
+            let mut info = MemberInfo::default();
+            info.name = it.name;
+            info.address = it.address;
+            info.role = it.role.to_string();
+            info.is_up = it.is_up;
+            info.lag = it.lag;
+            info
         };
         members.into_iter().map(describe).collect()
     }

@@ -8,6 +8,7 @@ use crate::error::SqlError;
 
 /// A supported database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Dialect {
     /// PostgreSQL, selected by a `postgres://` URL.
     Postgres,

@@ -322,10 +322,7 @@ async fn range_of_batched_acks_does_not_cover_a_released_message() {
 #[tokio::test]
 async fn batched_acks_are_flushed_before_a_message_is_reported_as_expired() {
     let fixture = Fixture::optimized(2).await;
-    let options = corriere_core::SendOptions {
-        time_to_live: Some(Duration::from_secs(1)),
-        ..corriere_core::SendOptions::default()
-    };
+    let options = corriere_core::SendOptions::default().with_time_to_live(Duration::from_secs(1));
     let sender = fixture.broker.session(Auto).await;
     let message = corriere_core::Message::text("brief");
     sender.send(&fixture.destination, &message, &options).await.unwrap();

@@ -18,7 +18,7 @@ async fn send_with_ttl(
     text: &str,
     time_to_live: Duration,
 ) {
-    let options = SendOptions { time_to_live: Some(time_to_live), ..SendOptions::default() };
+    let options = SendOptions::default().with_time_to_live(time_to_live);
     session.send(q, &Message::text(text), &options).await.unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn expiration_is_computed_from_the_time_to_live_without_overflowing() {
         (Some(milliseconds(i64::MAX as u64)), Some(Timestamp(i64::MAX as u64 + now.0))),
         (Some(Duration::MAX), Some(Timestamp(u64::MAX))),
     ] {
-        let options = SendOptions { time_to_live, ..SendOptions::default() };
+        let options = SendOptions::default().with_time_to_live(time_to_live);
         session.send(&q, &Message::text("m"), &options).await.unwrap();
         assert_eq!(next(&consumer).await.headers().expiration, expiration, "{time_to_live:?}");
         let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
@@ -180,11 +180,8 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
     let q = queue("q");
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
-    let defaults = SendOptions {
-        time_to_live: Some(SECOND),
-        delivery_mode: Some(DeliveryMode::NonPersistent),
-        ..SendOptions::default()
-    };
+    let defaults =
+        SendOptions::default().with_time_to_live(SECOND).with_delivery_mode(DeliveryMode::NonPersistent);
     let producer = session.create_producer(Some(&q)).await.unwrap().with_options(defaults);
     let mut message = Message::text("m");
     message.headers_mut().expiration = Some(Timestamp(1));
@@ -194,11 +191,8 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
     assert_eq!(received.headers().expiration, Some(broker.clock.now().saturating_add(SECOND)));
     assert_eq!(received.headers().delivery_mode, DeliveryMode::NonPersistent);
     assert_eq!(received.delivery_count(), 1);
-    let overrides = SendOptions {
-        time_to_live: Some(Duration::ZERO),
-        delivery_mode: Some(DeliveryMode::Persistent),
-        ..SendOptions::default()
-    };
+    let overrides =
+        SendOptions::default().with_time_to_live(Duration::ZERO).with_delivery_mode(DeliveryMode::Persistent);
     producer.send_with(None, &message, &overrides).await.unwrap();
     let received = next(&consumer).await;
     assert_eq!(received.headers().expiration, None);

@@ -60,7 +60,7 @@ async fn blocked_send_times_out_without_blocking_acks() {
     let consumer = session.create_consumer(&q).await.unwrap();
     send_text(&sender, &q, "small").await;
     sender.send(&q, &large("m1"), &SendOptions::default()).await.unwrap();
-    let options = SendOptions { timeout: Some(Duration::from_secs(5)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     let send = tokio::spawn({
         let (sender, q) = (sender.clone(), q.clone());
         async move { sender.send(&q, &large("m2"), &options).await }
@@ -105,7 +105,7 @@ async fn per_send_timeout_overrides_the_url_option_and_the_broker_default() {
     ] {
         let connection = broker.factory(url).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
-        let options = SendOptions { timeout: per_send, ..SendOptions::default() };
+        let options = SendOptions::default().with_timeout(per_send);
         let to = q.clone();
         let send = tokio::spawn(async move { session.send(&to, &large("m2"), &options).await });
         run_other_tasks().await;
@@ -159,12 +159,12 @@ async fn memory_full_error_reports_the_memory_used_by_each_queue_including_the_d
     let broker = small_broker();
     let q = queue("q");
     let session = broker.session(Auto).await;
-    let short_ttl = SendOptions { time_to_live: Some(Duration::from_secs(1)), ..SendOptions::default() };
+    let short_ttl = SendOptions::default().with_time_to_live(Duration::from_secs(1));
     session.send(&q, &large("m1"), &short_ttl).await.unwrap();
     broker.clock.advance(Duration::from_secs(1));
     broker.wait_until(&queue("DLQ.q"), |stats| stats.pending == 1).await;
     send_text(&session, &queue("other"), "small").await;
-    let no_wait = SendOptions { timeout: Some(Duration::ZERO), ..SendOptions::default() };
+    let no_wait = SendOptions::default().with_timeout(Duration::ZERO);
     for _ in 0..2 {
         let error = session.send(&q, &large("m2"), &no_wait).await.unwrap_err();
         let Error::Provider(ProviderError::MemoryFull { holders, .. }) = &error else { panic!("{error:?}") };

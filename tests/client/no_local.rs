@@ -5,20 +5,12 @@ use corriere_core::ConsumerOptions;
 
 use crate::support::{TestBroker, queue, send_text, try_receive_text};
 
-const NO_LOCAL: ConsumerOptions = ConsumerOptions {
-    prefetch: None,
-    no_local: true,
-    selector: None,
-    redelivery: None,
-    adaptive_prefetch: false,
-};
-
 #[tokio::test]
 async fn no_local_is_ignored_for_queues() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;
-    let options = ConsumerOptions { prefetch: Some(0), ..NO_LOCAL };
+    let options = ConsumerOptions::default().with_prefetch(0).with_no_local(true);
     let consumer = session.create_consumer_with(&q, &options).await.unwrap();
     send_text(&session, &q, "own").await;
     assert!(!consumer.has_buffered(), "a pull consumer must not prefetch");

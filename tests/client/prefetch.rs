@@ -15,7 +15,7 @@ fn destination(name: &str) -> Destination {
 #[tokio::test]
 async fn adaptive_prefetch_never_starts_above_the_prefetch_set_in_the_url() {
     let broker = TestBroker::start();
-    let adaptive = ConsumerOptions { adaptive_prefetch: true, ..ConsumerOptions::default() };
+    let adaptive = ConsumerOptions::default().with_adaptive_prefetch(true);
     for (limit, initial) in [(0, 0), (1, 1), (50, 2)] {
         let options = format!("jms.prefetchPolicy.queuePrefetch={limit}");
         let connection = broker.factory(&options).create_connection().await.unwrap();
@@ -39,7 +39,7 @@ async fn prefetch_precedence_is_consumer_then_destination_then_url() {
     ] {
         let connection = broker.factory(options).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
-        let explicit = ConsumerOptions { prefetch: explicit, ..ConsumerOptions::default() };
+        let explicit = ConsumerOptions::default().with_prefetch(explicit);
         let consumer = session.create_consumer_with(&destination(name), &explicit).await.unwrap();
         assert_eq!(consumer.prefetch(), expected, "{options} {name} {explicit:?}");
     }
@@ -87,7 +87,7 @@ async fn broker_policy_overrides_prefetch_only_if_client_did_not_set_it() {
     ] {
         let connection = broker.factory(options).create_connection().await.unwrap();
         let session = connection.create_session(Auto).await.unwrap();
-        let explicit = ConsumerOptions { prefetch: explicit, ..ConsumerOptions::default() };
+        let explicit = ConsumerOptions::default().with_prefetch(explicit);
         let consumer = session.create_consumer_with(&destination(name), &explicit).await.unwrap();
         // Once a consumer created later has received the policy's prefetch, any prefetch update for the first
         // consumer has arrived too.
@@ -167,8 +167,7 @@ async fn reducing_prefetch_does_not_stall_a_consumer_with_unacked_messages() {
         let session = broker.session(mode).await;
         let consumer = session.create_consumer_with_prefetch(&q, 10).await.unwrap();
         let sender = broker.session(Auto).await;
-        let options =
-            SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
+        let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
         let send = async || sender.send(&q, &Message::text("m"), &options).await.unwrap();
         for _ in 0..4 {
             send().await;

@@ -15,7 +15,7 @@ fn levels() -> impl Iterator<Item = u8> {
 /// Sends and commits one message per entry of [`levels`], with the text `<index> <priority>`.
 async fn send_all(session: &Session, q: &Destination) {
     for (number, level) in levels().enumerate() {
-        let options = SendOptions { priority: Some(Priority::new(level).unwrap()), ..SendOptions::default() };
+        let options = SendOptions::default().with_priority(Priority::new(level).unwrap());
         session.send(q, &Message::text(format!("{number} {level}")), &options).await.unwrap();
         session.commit().await.unwrap();
     }

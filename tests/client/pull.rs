@@ -88,7 +88,7 @@ async fn pull_consumer_skips_expired_messages() {
     let session = connection.create_session(Auto).await.unwrap();
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     let sender = broker.session(Auto).await;
-    let short = SendOptions { time_to_live: Some(Duration::from_secs(10)), ..SendOptions::default() };
+    let short = SendOptions::default().with_time_to_live(Duration::from_secs(10));
     let receive = async {
         let delivery = next(&consumer).await;
         text(&delivery).to_owned()

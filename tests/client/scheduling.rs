@@ -75,9 +75,9 @@ async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_r
     let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
     let (jms, mut activemq) = (Message::text("jms"), Message::text("activemq"));
     Schedule::after(MINUTE).apply_to(&mut activemq);
-    let delayed = SendOptions { delivery_delay: Some(MINUTE), ..SendOptions::default() };
-    let expiring = SendOptions { time_to_live: Some(SECOND), ..SendOptions::default() };
-    let transient = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..expiring.clone() };
+    let delayed = SendOptions::default().with_delivery_delay(MINUTE);
+    let expiring = SendOptions::default().with_time_to_live(SECOND);
+    let transient = expiring.clone().with_delivery_mode(DeliveryMode::NonPersistent);
     session.send(&q, &jms, &delayed.or(&expiring)).await.unwrap();
     session.send(&topic, &jms, &delayed).await.unwrap();
     let id = session.send(&topic, &activemq, &transient).await.unwrap();

@@ -16,7 +16,7 @@ use crate::support::{
 /// Returns send options with a zero timeout, so that a send fails instead of blocking when the broker's
 /// memory is full.
 fn no_wait() -> SendOptions {
-    SendOptions { timeout: Some(Duration::ZERO), ..SendOptions::default() }
+    SendOptions::default().with_timeout(Duration::ZERO)
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn messages_received_during_a_failing_commit_belong_to_the_next_transactio
         // whose commit would free memory.
         let send = tokio::spawn({
             let (session, out) = (session.clone(), out.clone());
-            let options = SendOptions { timeout: Some(Duration::from_secs(1)), ..SendOptions::default() };
+            let options = SendOptions::default().with_timeout(Duration::from_secs(1));
             async move { session.send(&out, &Message::bytes(vec![0; 6_000]), &options).await }
         });
         run_other_tasks().await;
@@ -165,7 +165,7 @@ async fn cancelled_commit_is_atomic_and_session_stays_usable() {
         let session = broker.session(Transacted).await;
         let send = tokio::spawn({
             let (session, out) = (session.clone(), out.clone());
-            let options = SendOptions { timeout: Some(Duration::from_secs(1)), ..SendOptions::default() };
+            let options = SendOptions::default().with_timeout(Duration::from_secs(1));
             async move { session.send(&out, &Message::bytes(vec![0; 1_200]), &options).await }
         });
         run_other_tasks().await;

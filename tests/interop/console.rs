@@ -135,12 +135,14 @@ impl Cluster for FakeCluster {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        let member = |name: &str, role: &str, lag: Option<u64>| MemberInfo {
-            name: name.to_owned(),
-            address: format!("{name}.example:61620"),
-            role: role.to_owned(),
-            is_up: lag.is_some(),
-            lag,
+        let member = |name: &str, role: &str, lag: Option<u64>| {
+            let mut info = MemberInfo::default();
+            info.name = name.to_owned();
+            info.address = format!("{name}.example:61620");
+            info.role = role.to_owned();
+            info.is_up = lag.is_some();
+            info.lag = lag;
+            info
         };
         vec![
             member("mq1", "leader", Some(0)),

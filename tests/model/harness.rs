@@ -509,18 +509,18 @@ fn ack_index(kind: &AckKind) -> usize {
 
 /// Builds the [`Cause`] that a client reports when a handler fails.
 pub(crate) fn failure() -> Cause {
-    Cause { kind: CauseKind::Failure, text: "the handler failed".into(), listener: Some("on_order".into()) }
+    Cause::failure("the handler failed").with_listener(Some("on_order".into()))
 }
 
 /// Builds the [`Cause`] that a client reports when a message body cannot be converted.
 pub(crate) fn conversion() -> Cause {
-    Cause { kind: CauseKind::Conversion, text: "not a number".into(), listener: None }
+    Cause::failure("not a number").with_kind(CauseKind::Conversion)
 }
 
 /// Builds the [`Cause`] that a client reports when a handler's send fails because the broker is out of
 /// memory.
 pub(crate) fn resource() -> Cause {
-    Cause { kind: CauseKind::Resource, text: "no memory for the mail".into(), listener: None }
+    Cause::failure("no memory for the mail").with_kind(CauseKind::Resource)
 }
 
 pub(crate) fn queue(name: &str) -> Destination {

@@ -276,31 +276,25 @@ pub(crate) enum Policy {
 
 impl Policy {
     pub(crate) fn policy(self) -> Option<RedeliveryPolicy> {
-        let policy = RedeliveryPolicy {
-            maximum_redeliveries: Some(1),
-            initial_delay: Duration::ZERO,
-            delay: Duration::ZERO,
-            ..RedeliveryPolicy::default()
-        };
+        let policy = RedeliveryPolicy::default()
+            .with_maximum_redeliveries(Some(1))
+            .with_initial_delay(Duration::ZERO)
+            .with_delay(Duration::ZERO);
         let base_delay = Duration::from_millis(100);
         Some(match self {
             Self::Default => return None,
             Self::Once => policy,
-            Self::Never => RedeliveryPolicy { maximum_redeliveries: Some(0), ..policy },
-            Self::BackOff => RedeliveryPolicy {
-                maximum_redeliveries: Some(2),
-                initial_delay: base_delay,
-                backoff_multiplier: Some(3.0),
-                ..policy
-            },
-            Self::NonBlocking => RedeliveryPolicy {
-                maximum_redeliveries: Some(2),
-                initial_delay: base_delay,
-                delay: base_delay,
-                non_blocking: true,
-                ..policy
-            },
-            Self::Unlimited => RedeliveryPolicy { maximum_redeliveries: None, ..policy },
+            Self::Never => policy.with_maximum_redeliveries(Some(0)),
+            Self::BackOff => policy
+                .with_maximum_redeliveries(Some(2))
+                .with_initial_delay(base_delay)
+                .with_backoff_multiplier(Some(3.0)),
+            Self::NonBlocking => policy
+                .with_maximum_redeliveries(Some(2))
+                .with_initial_delay(base_delay)
+                .with_delay(base_delay)
+                .with_non_blocking(true),
+            Self::Unlimited => policy.with_maximum_redeliveries(None),
         })
     }
 }

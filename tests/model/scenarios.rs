@@ -68,12 +68,10 @@ fn request_redelivery(
 }
 
 fn no_delay(maximum_redeliveries: u32) -> RedeliveryPolicy {
-    RedeliveryPolicy {
-        maximum_redeliveries: Some(maximum_redeliveries),
-        initial_delay: Duration::ZERO,
-        delay: Duration::ZERO,
-        ..RedeliveryPolicy::default()
-    }
+    RedeliveryPolicy::default()
+        .with_maximum_redeliveries(Some(maximum_redeliveries))
+        .with_initial_delay(Duration::ZERO)
+        .with_delay(Duration::ZERO)
 }
 
 /// Five consumers run one after another. Each one fails to process the first message, and then closes or
@@ -125,13 +123,11 @@ fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
 #[test]
 fn backoff_is_independent_for_each_poison_message() {
     run_scenario(|harness| {
-        let policy = RedeliveryPolicy {
-            maximum_redeliveries: Some(3),
-            initial_delay: Duration::from_millis(100),
-            backoff_multiplier: Some(2.0),
-            non_blocking: true,
-            ..RedeliveryPolicy::default()
-        };
+        let policy = RedeliveryPolicy::default()
+            .with_maximum_redeliveries(Some(3))
+            .with_initial_delay(Duration::from_millis(100))
+            .with_backoff_multiplier(Some(2.0))
+            .with_non_blocking(true);
         let session = client(harness)?;
         send(harness, session, 100)?;
         let good = send(harness, session, 1)?;
@@ -170,12 +166,10 @@ fn backoff_is_independent_for_each_poison_message() {
 #[test]
 fn next_message_waits_for_the_failed_message_in_blocking_redelivery_mode() {
     run_scenario(|harness| {
-        let policy = RedeliveryPolicy {
-            maximum_redeliveries: Some(2),
-            initial_delay: Duration::from_millis(100),
-            backoff_multiplier: Some(2.0),
-            ..RedeliveryPolicy::default()
-        };
+        let policy = RedeliveryPolicy::default()
+            .with_maximum_redeliveries(Some(2))
+            .with_initial_delay(Duration::from_millis(100))
+            .with_backoff_multiplier(Some(2.0));
         let session = client(harness)?;
         let ids = send(harness, session, 2)?;
         let subscription =

@@ -66,11 +66,9 @@ fn destination_policy(pattern: DestinationPattern) -> impl Strategy<Value = Dest
     let dead_letters = (prop::option::of(dead_letters()), prop::option::of(any::<bool>()));
     (redelivery, prop::option::of(0..5_u32), dead_letters).prop_map(
         move |((maximum, non_blocking), prefetch, (dead_letters, dead_letter_non_persistent))| {
-            let redelivery = RedeliveryOverrides {
-                maximum_redeliveries: maximum.map(Some),
-                non_blocking,
-                ..RedeliveryOverrides::default()
-            };
+            let mut redelivery = RedeliveryOverrides::default();
+            redelivery.maximum_redeliveries = maximum.map(Some);
+            redelivery.non_blocking = non_blocking;
             let pattern = pattern.clone();
             DestinationPolicy {
                 redelivery,

@@ -37,10 +37,7 @@ async fn wait_for(watcher: &Consumer, is_expected: impl Fn(Advisory) -> bool) {
 
 async fn consumer_advisories_report_existing_new_and_closed_consumers(peer: &Peer) {
     let (session, orders) = (peer.session(Auto).await, peer.queue("orders?consumer.priority=3"));
-    let options = ConsumerOptions {
-        selector: Selector::parse_optional("a = 1").unwrap(),
-        ..ConsumerOptions::default()
-    };
+    let options = ConsumerOptions::default().with_selector(Selector::parse_optional("a = 1").unwrap());
     let existing = session.create_consumer_with(&orders, &options).await.unwrap();
     let watcher = watch(peer, AdvisoryTopic::Consumer, &orders).await;
     let Advisory::ConsumerOpened(details) = next_advisory(&watcher).await else {
@@ -96,7 +93,7 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
         Advisory::DeadLettered { destination: destination.clone(), message_id }
     );
     consumer.close().await.unwrap();
-    let options = SendOptions { time_to_live: Some(Duration::from_millis(1)), ..SendOptions::default() };
+    let options = SendOptions::default().with_time_to_live(Duration::from_millis(1));
     let message_id = sender.send(&destination, &message, &options).await.ok().map(|id| id.to_string());
     // ActiveMQ notices the expiry when it tries to dispatch the message.
     tokio::time::sleep(Duration::from_millis(5)).await;

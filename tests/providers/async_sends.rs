@@ -22,19 +22,14 @@ over_each_peer! {
     asynchronous_sends_arrive_in_order_before_the_connection_closes,
 }
 
-const NON_PERSISTENT: SendOptions = SendOptions {
-    delivery_mode: Some(DeliveryMode::NonPersistent),
-    priority: None,
-    time_to_live: None,
-    delivery_delay: None,
-    timeout: None,
-    synchronous: None,
-};
+fn non_persistent() -> SendOptions {
+    SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent)
+}
 
 async fn send_numbered(session: &Session, destination: &Destination, count: usize) {
     for number in 1..=count {
         let message = Message::text(format!("m{number}"));
-        or_timeout(session.send(destination, &message, &NON_PERSISTENT)).await.unwrap();
+        or_timeout(session.send(destination, &message, &non_persistent())).await.unwrap();
     }
 }
 
@@ -59,7 +54,7 @@ async fn rejected_asynchronous_send_is_reported_to_the_exception_listener() {
     let (sender, mut errors) = unbounded_channel();
     session.connection().factory().set_exception_listener(move |error| drop(sender.send(error.clone())));
     send_numbered(&session, &q, 1).await;
-    session.send(&q, &rejected_message(), &NON_PERSISTENT).await.unwrap();
+    session.send(&q, &rejected_message(), &non_persistent()).await.unwrap();
     let error = or_timeout(errors.recv()).await.unwrap();
     assert!(error.to_string().contains("is negative"), "{error}");
 }
@@ -71,11 +66,11 @@ async fn send_is_synchronous_inside_a_handler_or_if_async_sends_are_disabled() {
     for options in ["jms.alwaysSyncSend=true", "jms.sendTimeout=5000", "jms.producerWindowSize=1"] {
         let session = peer.connect(options).await.create_session(Auto).await.unwrap();
         send_numbered(&session, &q, 1).await;
-        session.send(&q, &message, &NON_PERSISTENT).await.expect_err(options);
+        session.send(&q, &message, &non_persistent()).await.expect_err(options);
     }
     let (session, handler_session) = (peer.session(Auto).await, peer.session(Auto).await);
     send_numbered(&session, &q, 1).await;
-    with_session(handler_session, session.send(&q, &message, &NON_PERSISTENT)).await.unwrap_err();
+    with_session(handler_session, session.send(&q, &message, &non_persistent())).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -109,7 +104,7 @@ async fn session_stops_sending_asynchronously_to_new_destinations_after_the_firs
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     send_to_topics(&session, 256).await;
     send_numbered(&session, &q, 1).await;
-    session.send(&q, &rejected_message(), &NON_PERSISTENT).await.unwrap_err();
+    session.send(&q, &rejected_message(), &non_persistent()).await.unwrap_err();
 }
 
 async fn send_to_topics(session: &Session, count: usize) {
@@ -135,12 +130,12 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let message = Message::bytes(vec![0; 100_000]);
     // The first send opens the window for six more, although the broker has memory for only three.
     for _ in 0..7 {
-        or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+        or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
     }
-    let error = or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap_err();
+    let error = or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap_err();
     assert!(matches!(error, Error::Provider(error) if error.is_resource_exhausted()));
     let other = queue("other");
-    or_timeout(session.send(&other, &Message::text("not blocked"), &NON_PERSISTENT)).await.unwrap();
+    or_timeout(session.send(&other, &Message::text("not blocked"), &non_persistent())).await.unwrap();
 
     let closing = tokio::spawn(async move { connection.close().await });
     run_other_tasks().await;
@@ -157,7 +152,7 @@ async fn template_returns_an_error_if_the_broker_rejects_a_non_persistent_send()
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
-    let to_queue = || template.to(q.clone()).options(&NON_PERSISTENT);
+    let to_queue = || template.to(q.clone()).options(&non_persistent());
     // Each rejected message follows an accepted message, which could have opened the producer window.
     let accepted = Message::text("accepted");
     to_queue().send_async(&accepted).await.unwrap().await.unwrap();

@@ -75,12 +75,10 @@ async fn headers_round_trip(peer: &Peer) {
     headers.correlation_id = Some("order 7".into());
     headers.message_type = Some("order".into());
     headers.reply_to = Some(replies.clone());
-    let options = SendOptions {
-        delivery_mode: Some(DeliveryMode::NonPersistent),
-        priority: Some(Priority::new(7).unwrap()),
-        time_to_live: Some(Duration::from_secs(3_600)),
-        ..SendOptions::default()
-    };
+    let options = SendOptions::default()
+        .with_delivery_mode(DeliveryMode::NonPersistent)
+        .with_priority(Priority::new(7).unwrap())
+        .with_time_to_live(Duration::from_secs(3_600));
     let id = or_timeout(session.send(&q, &message, &options)).await.unwrap();
     let received = next(&consumer).await;
     let headers = received.headers();
@@ -113,7 +111,7 @@ async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer:
     let mut message = Message::text("m1");
     message.headers_mut().correlation_id = Some("c".repeat(70_000).into());
     for delivery_mode in [DeliveryMode::Persistent, DeliveryMode::NonPersistent] {
-        let options = SendOptions { delivery_mode: Some(delivery_mode), ..SendOptions::default() };
+        let options = SendOptions::default().with_delivery_mode(delivery_mode);
         let sent = or_timeout(session.send(&q, &message, &options)).await;
         if peer.is_embedded() {
             sent.unwrap();

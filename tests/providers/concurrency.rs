@@ -34,7 +34,7 @@ async fn run_concurrent_sessions(peer: &Peer) {
             for number in 0..MESSAGES_PER_WORKER {
                 let mode =
                     if number % 2 == 0 { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
-                let options = SendOptions { delivery_mode: Some(mode), ..SendOptions::default() };
+                let options = SendOptions::default().with_delivery_mode(mode);
                 let message = Message::text(format!("{worker}/{number}"));
                 or_timeout(session.send(&q, &message, &options)).await.unwrap();
             }

@@ -139,7 +139,7 @@ impl CrashScenario {
                 ("deadly", DeliveryMode::Persistent),
                 ("last", DeliveryMode::Persistent),
             ] {
-                let options = SendOptions { delivery_mode: Some(mode), ..SendOptions::default() };
+                let options = SendOptions::default().with_delivery_mode(mode);
                 or_timeout(session.send(&destination, &Message::text(text), &options)).await.unwrap();
             }
             or_timeout(connection.close()).await.unwrap();

@@ -73,7 +73,7 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
     message.headers_mut().correlation_id = Some("order 4".into());
     message.headers_mut().message_type = Some("order".into());
     message.headers_mut().reply_to = Some(peer.queue("replies"));
-    let options = SendOptions { priority: Some(Priority::new(7).unwrap()), ..SendOptions::default() };
+    let options = SendOptions::default().with_priority(Priority::new(7).unwrap());
     let sent = or_timeout(sender.send(&q, &message, &options)).await.unwrap();
     let session = peer.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
@@ -145,7 +145,7 @@ async fn message_is_dead_lettered_after_repeated_calls_to_recover(peer: &Peer) {
 async fn non_persistent_message_is_not_dead_lettered(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
-    let options = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
+    let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
     or_timeout(sender.send(&q, &Message::text("light"), &options)).await.unwrap();
     send_text(&sender, &q, "m1").await;
     let (_connection, session) = session_with_max_redeliveries(peer, 0, Client).await;

@@ -159,7 +159,7 @@ async fn no_local_skips_own_messages(peer: &Peer) {
     let prices = peer.topic("prices");
     let connection = peer.connect(&format!("{IMMEDIATE_REDELIVERY}&{}", peer.client_id("billing"))).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
-    let options = ConsumerOptions { no_local: true, ..ConsumerOptions::default() };
+    let options = ConsumerOptions::default().with_no_local(true);
     let consumer =
         or_timeout(session.create_durable_consumer_with(&prices, "audit", &options)).await.unwrap();
     send_text(&session, &prices, "own").await;

@@ -61,7 +61,7 @@ async fn adaptive_prefetch_grows_and_pipelined_acks_settle_every_message(peer: &
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
         let session = connection.create_session(mode).await.unwrap();
-        let options = ConsumerOptions { adaptive_prefetch: true, ..ConsumerOptions::default() };
+        let options = ConsumerOptions::default().with_adaptive_prefetch(true);
         let consumer = session.create_consumer_with(&q, &options).await.unwrap();
         let consume = async {
             for number in 1..=190 {

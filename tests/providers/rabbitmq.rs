@@ -408,7 +408,7 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
 
     // An alarm blocks the sends of a connection, but not its acks.
     broker.control(0, "set_vm_memory_high_watermark 0");
-    let options = SendOptions { timeout: Some(Duration::from_secs(5)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     let error = or_timeout(session.send(&q, &Message::text("blocked"), &options)).await.unwrap_err();
     assert!(matches!(&error, Error::Provider(error) if error.is_resource_exhausted()), "{error}");
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1)).await.unwrap();

@@ -128,7 +128,7 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
     next(&pulling).await;
 
     is_partitioned.send_replace(true);
-    let options = SendOptions { timeout: Some(Duration::from_secs(5)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     let sent = or_timeout(minority.send(&q, &Message::text("unconfirmed"), &options)).await;
     assert!(sent.is_err(), "a minority cannot confirm a message");
     send_until_confirmed(&majority, &q, 21..=40).await;
@@ -143,7 +143,7 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
 }
 
 async fn send_until_confirmed(session: &Session, queue: &Destination, numbers: impl Iterator<Item = usize>) {
-    let options = SendOptions { timeout: Some(Duration::from_secs(5)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     for number in numbers {
         let message = Message::text(format!("m{number}"));
         or_timeout(async {

@@ -144,7 +144,7 @@ async fn expired_prefetched_messages_are_skipped(peer: &Peer) {
     let q = peer.queue("q");
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
-    let short = SendOptions { time_to_live: Some(Duration::from_millis(300)), ..SendOptions::default() };
+    let short = SendOptions::default().with_time_to_live(Duration::from_millis(300));
     for _ in 0..4 {
         or_timeout(session.send(&q, &Message::text("short"), &short)).await.unwrap();
     }
@@ -168,7 +168,7 @@ async fn topic_delivers_to_all_active_subscribers(peer: &Peer) {
 async fn no_local_skips_own_messages(peer: &Peer) {
     let topic = peer.topic("t");
     let session = peer.session(Auto).await;
-    let options = ConsumerOptions { no_local: true, ..ConsumerOptions::default() };
+    let options = ConsumerOptions::default().with_no_local(true);
     let consumer = or_timeout(session.create_consumer_with(&topic, &options)).await.unwrap();
     send_text(&session, &topic, "mine").await;
     peer.send_numbered(&topic, 1).await;

@@ -38,11 +38,8 @@ impl RestartableBroker {
         let name = format!("reconnect-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
         let options = JournalOptions::new(PathBuf::from("/data/broker"));
         let store = JournalStore::open(Arc::new(self.files.clone()), options).unwrap();
-        let redelivery = RedeliveryPolicy {
-            initial_delay: Duration::ZERO,
-            delay: Duration::ZERO,
-            ..RedeliveryPolicy::default()
-        };
+        let redelivery =
+            RedeliveryPolicy::default().with_initial_delay(Duration::ZERO).with_delay(Duration::ZERO);
         let settings = BrokerConfig { redelivery, ..BrokerConfig::default() };
         let broker = Broker::start(&name, settings, Arc::new(store), Clock::system()).unwrap();
         let provider = Arc::new(broker.clone());

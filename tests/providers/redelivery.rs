@@ -136,7 +136,7 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count(peer: &P
     for count in [1, 1, 2, 3] {
         let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
         assert_eq!(DeliverySummary::of(&delivery), nth("m1", count));
-        let cause = Cause { kind: CauseKind::Conversion, text: "no number".into(), listener: None };
+        let cause = Cause::failure("no number").with_kind(CauseKind::Conversion);
         or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
     }
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));

@@ -140,7 +140,7 @@ async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
     let session = Peer::vm().session(Auto).await;
     let [wildcard, mixed, topic] =
         ["a,b.*", "a,topic://b", "topic://t"].map(|it| it.parse::<Destination>().unwrap());
-    let no_local = ConsumerOptions { no_local: true, ..ConsumerOptions::default() };
+    let no_local = ConsumerOptions::default().with_no_local(true);
     for (error, expected) in [
         (session.send(&wildcard, &Message::text("m"), &SendOptions::default()).await.err(), "only consumers"),
         (session.create_browser(&wildcard).await.err(), "cannot be browsed"),

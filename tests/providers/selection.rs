@@ -25,7 +25,7 @@ async fn send_pair(session: &Session, destination: &Destination) {
     let mut marked = Message::text("marked");
     marked.headers_mut().correlation_id = Some("it's".into());
     marked.set_property("JMSXGroupID", "g").unwrap();
-    let options = SendOptions { priority: Some(Priority::new(1).unwrap()), ..SendOptions::default() };
+    let options = SendOptions::default().with_priority(Priority::new(1).unwrap());
     or_timeout(session.send(destination, &marked, &options)).await.unwrap();
 }
 
@@ -80,8 +80,7 @@ async fn changing_the_selector_recreates_a_durable_subscription(peer: &Peer) {
     let connection = peer.connect(&peer.client_id("billing")).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
     let subscribe = async |selector| {
-        let options =
-            ConsumerOptions { selector: Selector::parse_optional(selector).unwrap(), ..Default::default() };
+        let options = ConsumerOptions::default().with_selector(Selector::parse_optional(selector).unwrap());
         or_timeout(session.create_durable_consumer_with(&topic, "audit", &options)).await.unwrap()
     };
     subscribe("JMSPriority < 4").await.close().await.unwrap();

@@ -33,7 +33,7 @@ async fn commit_applies_acks_and_sends(peer: &Peer) {
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
     send_text(&session, &out, "m1").await;
-    let options = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
+    let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
     or_timeout(session.send(&out, &Message::text("m2"), &options)).await.unwrap();
     assert_eq!(peer.drain(&out, 0).await, [], "sends must be invisible before the commit");
     or_timeout(session.commit()).await.unwrap();

@@ -48,7 +48,7 @@ async fn first_conversion_failure_does_not_set_the_redelivered_flag_in_auto_ack_
         let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
         let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
         delivery.as_bytes().unwrap_err();
-        let cause = Cause { kind: CauseKind::Conversion, text: "no bytes".into(), listener: None };
+        let cause = Cause::failure("no bytes").with_kind(CauseKind::Conversion);
         or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
         assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2), "{mode:?}");
         or_timeout(session.close()).await.unwrap();

@@ -18,12 +18,10 @@ use crate::client_helpers::{DeliverySummary, eventually, receive_available, send
 /// Returns the default broker configuration for tests. A failed message is redelivered immediately, at most
 /// twice.
 pub fn broker_config() -> BrokerConfig {
-    let redelivery = RedeliveryPolicy {
-        maximum_redeliveries: Some(2),
-        initial_delay: Duration::ZERO,
-        delay: Duration::ZERO,
-        ..RedeliveryPolicy::default()
-    };
+    let redelivery = RedeliveryPolicy::default()
+        .with_maximum_redeliveries(Some(2))
+        .with_initial_delay(Duration::ZERO)
+        .with_delay(Duration::ZERO);
     BrokerConfig { redelivery, ..BrokerConfig::default() }
 }
 

@@ -277,6 +277,7 @@ fn explain(reason: &WaitReason, is_topic: bool, now: Timestamp) -> Stall {
             StallReason::FlowControl,
             &format!("Producers are blocked because {limit}. Consume or purge messages, or raise the limit."),
         ),
+        other => stall(StallReason::Other, &format!("Messages are waiting: {other:?}.")),
     }
 }
 

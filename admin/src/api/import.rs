@@ -221,7 +221,7 @@ async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -
             format!("durable subscription `{name}` of client `{client_id}` exists with other settings");
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
-    let mut options = ConsumerOptions { no_local: wanted.no_local, ..ConsumerOptions::default() };
+    let mut options = ConsumerOptions::default().with_no_local(wanted.no_local);
     options.selector = parse_selector(wanted.selector.as_deref())?;
     let connection =
         caller.context.connection_factory()?.with_client_id(client_id).create_connection().await?;

@@ -58,12 +58,10 @@ async fn send_to(
     let session = connection.jms.create_session(AcknowledgeMode::Transacted).await?;
     let mut ids = Vec::new();
     for message in messages {
-        let options = SendOptions {
-            delivery_mode: Some(message.headers().delivery_mode),
-            priority: Some(message.headers().priority),
-            time_to_live: request.time_to_live_ms.map(Duration::from_millis),
-            ..SendOptions::default()
-        };
+        let options = SendOptions::default()
+            .with_delivery_mode(message.headers().delivery_mode)
+            .with_priority(message.headers().priority)
+            .with_time_to_live(request.time_to_live_ms.map(Duration::from_millis));
         ids.push(session.send(&destination, &message, &options).await?.to_string());
     }
     session.commit().await?;
@@ -117,7 +115,7 @@ pub(super) async fn receive(
     let connection = caller.connect().await?;
     connection.jms.start()?;
     let session = connection.jms.create_session(AcknowledgeMode::Client).await?;
-    let options = ConsumerOptions { prefetch: Some(0), selector, ..ConsumerOptions::default() };
+    let options = ConsumerOptions::default().with_prefetch(0).with_selector(selector);
     let consumer = session.create_consumer_with(&queue, &options).await?;
     let (mut messages, mut bytes) = (Vec::new(), 0);
     while messages.len() < limit && bytes < MAX_LEASE_BYTES {

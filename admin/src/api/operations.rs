@@ -215,7 +215,8 @@ fn limit(filter: &MessageFilter) -> u64 {
 }
 
 fn report(caller: &Caller, counts: OperationCounts, denied: u64) -> Json<OperationResult> {
-    let OperationCounts { matched, done, skipped, without_destination, rejected_full, unreadable } = counts;
+    let OperationCounts { matched, done, skipped, without_destination, rejected_full, unreadable, .. } =
+        counts;
     caller.audit.add("done", done);
     let matched = matched + denied;
     Json(OperationResult { matched, done, skipped, without_destination, rejected_full, denied, unreadable })

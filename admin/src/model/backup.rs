@@ -84,6 +84,7 @@ pub struct SubscriptionDefinition {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
+#[non_exhaustive]
 pub struct DestinationQuery {
     /// The queue or topic, such as `orders` or `topic://prices`. Default: the whole broker.
     pub destination: Option<String>,
@@ -91,6 +92,7 @@ pub struct DestinationQuery {
 
 /// The outcome of a successful import.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ImportResult {
     /// The number of queues in the import.
     pub queues: u64,

@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 /// A member of the cluster, as the leader sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct MemberInfo {
     /// The member's name.
     pub name: String,

@@ -14,6 +14,7 @@ use super::TypedValue;
 /// properties and body.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct MessageData {
     /// The message id (`JMSMessageID`).
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -10,6 +10,7 @@ use super::{BodyData, MessageData, TypedValue};
 /// A request to send messages in one transaction.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct SendRequest {
     /// The messages to send. They must not set `id`, `destination`, `timestamp` or `expiration`, because the
     /// broker assigns these fields.
@@ -21,6 +22,7 @@ pub struct SendRequest {
 /// The response to a [`SendRequest`]. The broker responds only after it has durably stored the persistent
 /// messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SendResponse {
     /// The ids of the messages, in request order.
     pub ids: Vec<String>,
@@ -30,6 +32,7 @@ pub struct SendResponse {
 /// the lease expires.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ReceiveRequest {
     /// The message selector. Default: all messages.
     pub selector: Option<String>,
@@ -44,6 +47,7 @@ pub struct ReceiveRequest {
 
 /// The response to a [`ReceiveRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ReceiveResponse {
     /// The lease id, which the client uses to acknowledge the messages. Absent if no messages were received.
     /// If the lease expires before it is acknowledged, the broker redelivers the messages.
@@ -56,6 +60,7 @@ pub struct ReceiveResponse {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
+#[non_exhaustive]
 pub struct BrowseQuery {
     /// The message selector. Default: all messages.
     pub selector: Option<String>,
@@ -71,6 +76,7 @@ pub struct BrowseQuery {
 
 /// A page of pending messages, in delivery order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct BrowsePage {
     /// The messages on this page. A page can be short or empty even if more pages follow, because each
     /// request scans only a limited part of the queue.
@@ -83,6 +89,7 @@ pub struct BrowsePage {
 
 /// A pending message and its delivery state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct BrowsedMessage {
     /// The delivery state.
     pub state: MessageState,
@@ -97,6 +104,7 @@ pub struct BrowsedMessage {
 /// The delivery state of a pending message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum MessageState {
     /// The message is available to consumers.
     Ready,
@@ -112,6 +120,7 @@ pub enum MessageState {
 /// filter (`{}`) selects all messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct MessageFilter {
     /// A message selector.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,6 +141,7 @@ pub struct MessageFilter {
 /// A request to move or copy messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct MoveRequest {
     /// The target queue or topic.
     pub to: String,
@@ -146,6 +156,7 @@ pub struct MoveRequest {
 /// A request to change one dead letter and retry it. The message keeps its id and its other headers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct EditRequest {
     /// The id of the dead letter, or its `send_id` if it has one.
     pub id: String,
@@ -161,6 +172,7 @@ pub struct EditRequest {
 
 /// The outcome of a purge, move or retry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct OperationResult {
     /// The number of messages that matched the filter.
     pub matched: u64,
@@ -182,6 +194,7 @@ pub struct OperationResult {
 
 /// The messages of a dead-letter queue, grouped by failure cause.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct DeadLetterSummary {
     /// One group of dead letters per failure cause, sorted by descending message count.
     pub groups: Vec<DeadLetterGroup>,
@@ -193,6 +206,7 @@ pub struct DeadLetterSummary {
 
 /// A group of dead letters with the same failure cause. Numbers and ids are ignored when causes are compared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct DeadLetterGroup {
     /// The failure cause, in which `#` replaces each number or id.
     pub cause: String,
@@ -209,6 +223,7 @@ pub struct DeadLetterGroup {
 /// A request to assign a durable subscription to a user.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct AssignRequest {
     /// The new owner.
     pub user: String,
@@ -219,6 +234,7 @@ pub struct AssignRequest {
 
 /// The new identity of an assigned subscription.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct AssignResponse {
     /// The client id under which the subscription is now listed.
     pub client_id: String,

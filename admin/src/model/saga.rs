@@ -10,6 +10,7 @@ use utoipa::{IntoParams, ToSchema};
 
 /// The number of a saga's instances with one status and state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SagaCount {
     /// The name of the saga.
     pub saga: String,
@@ -27,6 +28,7 @@ pub struct SagaCount {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
+#[non_exhaustive]
 pub struct SagaQuery {
     /// `waiting`, `running`, `failing`, `completed` or `aborted`. Default: `running`.
     pub status: Option<String>,
@@ -38,6 +40,7 @@ pub struct SagaQuery {
 
 /// An instance in a list.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SagaSummary {
     /// The instance's key. A key of more than 255 bytes is replaced by its hash.
     pub key: String,
@@ -49,6 +52,7 @@ pub struct SagaSummary {
 
 /// An instance with its data and its history.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SagaInstance {
     /// `waiting`, `running`, `failing`, `completed` or `aborted`.
     pub status: String,
@@ -66,6 +70,7 @@ pub struct SagaInstance {
 
 /// An entry in the history of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SagaEvent {
     /// The time of the event.
     pub at: u64,

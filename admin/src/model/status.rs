@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 /// The body of every response with a 4xx or 5xx status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ErrorResponse {
     /// The reason why the request failed.
     pub error: String,
@@ -14,6 +15,7 @@ pub struct ErrorResponse {
 
 /// A summary of the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Overview {
     /// The broker name.
     pub broker: String,
@@ -72,6 +74,7 @@ pub struct Overview {
 
 /// The broker's use of disk space, in bytes. A value is absent if it does not apply to the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Storage {
     /// Whether the broker keeps its persistent messages in a journal or a database, rather than only in memory.
     pub has_store: bool,
@@ -91,6 +94,7 @@ pub struct Storage {
 
 /// A destination that has scheduled messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ScheduleInfo {
     /// The destination, such as `queue://reminders`.
     pub destination: String,
@@ -101,6 +105,7 @@ pub struct ScheduleInfo {
 /// The message counters of a destination or subscription. Cumulative counters start at zero when the broker
 /// starts. The counters of a topic are summed over its subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Counts {
     /// The current number of messages, including messages that are in flight or awaiting redelivery.
     pub pending: u64,
@@ -125,6 +130,7 @@ pub struct Counts {
 
 /// Enqueue and acknowledgement rates, in messages per second.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Rates {
     /// The number of messages enqueued per second.
     pub enqueued: f64,
@@ -134,6 +140,7 @@ pub struct Rates {
 
 /// One point in the recent history of a destination or the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Sample {
     /// The time of the sample, in milliseconds since the Unix epoch.
     pub time: u64,
@@ -147,6 +154,7 @@ pub struct Sample {
 
 /// The state of a queue or topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct DestinationInfo {
     /// The destination name, without the `queue://` or `topic://` prefix.
     pub name: String,
@@ -178,6 +186,7 @@ pub struct DestinationInfo {
 
 /// A reason why messages are not flowing, with an explanation for the operator.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Stall {
     /// The kind of stall.
     pub reason: StallReason,
@@ -188,6 +197,7 @@ pub struct Stall {
 /// The kind of a [`Stall`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum StallReason {
     /// Messages are waiting and there is no consumer.
     NoConsumer,
@@ -210,6 +220,9 @@ pub enum StallReason {
     PreparedBranch,
     /// Consumers have received messages and do not acknowledge them.
     Unacknowledged,
+    /// A reason that this version of the API has no name for.
+    #[serde(other)]
+    Other,
 }
 
 impl StallReason {
@@ -227,12 +240,14 @@ impl StallReason {
             Self::OpenTransaction => "open_transaction",
             Self::PreparedBranch => "prepared_branch",
             Self::Unacknowledged => "unacknowledged",
+            Self::Other => "other",
         }
     }
 }
 
 /// The state of a durable subscription.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct SubscriptionInfo {
     /// The client id of the subscriber.
     pub client_id: String,
@@ -256,6 +271,7 @@ pub struct SubscriptionInfo {
 
 /// An open client connection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ConnectionInfo {
     /// The broker-assigned id that identifies the connection in the admin API.
     pub id: u64,
@@ -283,6 +299,7 @@ pub struct ConnectionInfo {
 
 /// One quota of a user.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct QuotaInfo {
     /// The user. All anonymous clients are the user `anonymous`.
     pub user: String,
@@ -296,6 +313,7 @@ pub struct QuotaInfo {
 
 /// An open consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ConsumerInfo {
     /// The `id` of the consumer's connection.
     pub connection: u64,
@@ -319,6 +337,7 @@ pub struct ConsumerInfo {
 
 /// A listener of the application that embeds the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct ListenerInfo {
     /// The listener id.
     pub id: String,
@@ -340,6 +359,7 @@ pub struct ListenerInfo {
 
 /// The result of a health or readiness check.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct Health {
     /// Whether the check passed.
     pub ok: bool,

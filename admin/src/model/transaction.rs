@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 /// An XA branch that is waiting for its transaction manager.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct TransactionInfo {
     /// The branch id: `XID:<format>:<global id>:<branch qualifier>`, with the last two parts in hexadecimal.
     pub xid: String,

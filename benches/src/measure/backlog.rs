@@ -80,11 +80,9 @@ pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> 
     let running = BenchBroker::start(directory).await?;
     let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
     let (full, message) = (Destination::queue("full")?, Message::bytes(vec![0; 10_240]));
-    let options = SendOptions {
-        delivery_mode: Some(DeliveryMode::NonPersistent),
-        timeout: Some(Duration::from_secs(3_600)),
-        ..SendOptions::default()
-    };
+    let options = SendOptions::default()
+        .with_delivery_mode(DeliveryMode::NonPersistent)
+        .with_timeout(Duration::from_secs(3_600));
     // The last send stays blocked in the broker after its future is dropped.
     while is_full
         && let Ok(sent) =
@@ -202,8 +200,7 @@ impl Probe {
         let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
         let queue = Destination::queue("bystander")?;
         let consumer = session.create_consumer(&queue).await?;
-        let options =
-            SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
+        let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
         let is_finished = Arc::new(AtomicBool::new(false));
         let must_stop = Arc::clone(&is_finished);
         let task = tokio::spawn(async move {

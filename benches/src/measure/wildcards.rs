@@ -52,7 +52,7 @@ pub(super) async fn measure(shape: &Shape, directory: &Path, bindings: u32) -> R
     let publisher = Publisher {
         session: new_session().await?,
         topics: topics.collect::<Result<_, _>>()?,
-        options: SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() },
+        options: SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent),
         padding: &meter.padding,
     };
     let result = driver::run(shape, meter, vec![publisher]).await;

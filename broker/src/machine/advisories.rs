@@ -162,17 +162,16 @@ impl Endpoint {
     }
 
     fn consumer_details(&self, key: ConsumerKey) -> ConsumerDetails {
-        ConsumerDetails {
-            id: self.id(key.1.0),
-            connection_id: self.connection_id.as_str().into(),
-            destination: self.destination.clone(),
-            selector: self.selector.as_ref().map(|selector| selector.as_str().into()),
-            client_id: self.client_id.clone(),
-            subscription_name: self.subscription_name.clone(),
-            priority: self.priority,
-            is_browser: false,
-            is_network: false,
-        }
+        let mut details = ConsumerDetails::new(
+            self.id(key.1.0),
+            self.connection_id.as_str().into(),
+            self.destination.clone(),
+        );
+        details.selector = self.selector.as_ref().map(|selector| selector.as_str().into());
+        details.client_id = self.client_id.clone();
+        details.subscription_name = self.subscription_name.clone();
+        details.priority = self.priority;
+        details
     }
 }
 

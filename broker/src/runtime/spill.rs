@@ -60,7 +60,7 @@ impl SpillStore {
 
     pub(crate) fn usage(&self) -> DiskUsage {
         let used = self.used.load(Ordering::Relaxed);
-        DiskUsage { directory: self.directory.clone(), used, limit: Some(self.limit) }
+        DiskUsage::new(self.directory.clone(), used, Some(self.limit))
     }
 
     /// Writes messages to the spill file in order, stopping at the first error. Calls `done` with the number

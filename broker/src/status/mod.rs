@@ -75,6 +75,7 @@ impl DestinationStatus {
 
 /// The reason why the broker cannot dispatch or accept a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum WaitReason {
     /// The queue or subscription has no consumer.
     NoConsumer,

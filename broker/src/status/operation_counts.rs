@@ -4,6 +4,7 @@
 ///
 /// `matched` is the sum of `done`, `skipped`, `without_destination` and `rejected_full`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OperationCounts {
     /// Messages that were in the queue when the operation started and matched the filter.
     pub matched: u64,

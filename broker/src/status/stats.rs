@@ -5,6 +5,7 @@
 ///
 /// The counters always balance: [`Self::total_in`] = [`Self::total_out`] + `pending`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DestinationStats {
     /// Messages recovered from the store at startup.
     pub recovered: u64,

@@ -127,6 +127,7 @@ pub enum BackupError {
 
 /// The disk space that the message store or the temporary storage uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DiskUsage {
     /// The directory that holds the files.
     pub directory: PathBuf,
@@ -134,6 +135,14 @@ pub struct DiskUsage {
     pub used: u64,
     /// The configured limit in bytes, or `None` if only the size of the disk limits the space.
     pub limit: Option<u64>,
+}
+
+impl DiskUsage {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(directory: PathBuf, used: u64, limit: Option<u64>) -> Self {
+        Self { directory, used, limit }
+    }
 }
 
 /// The result of [`MessageStore::open`]: the recovered state and the store's optional capabilities. The

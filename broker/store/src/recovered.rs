@@ -123,6 +123,7 @@ pub struct PreparedTransaction {
 /// Counts of a queue's persistent messages since the store was created. The counts are persisted atomically
 /// with the messages, so they stay accurate across crashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LifetimeStats {
     /// Messages sent to the queue.
     pub enqueued: u64,
@@ -130,4 +131,12 @@ pub struct LifetimeStats {
     pub acknowledged: u64,
     /// Messages dead-lettered after a delivery failure.
     pub dead_lettered: u64,
+}
+
+impl LifetimeStats {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(enqueued: u64, acknowledged: u64, dead_lettered: u64) -> Self {
+        Self { enqueued, acknowledged, dead_lettered }
+    }
 }

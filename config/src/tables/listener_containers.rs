@@ -82,6 +82,9 @@ impl ReplyConfig {
     #[must_use]
     pub fn send_options(&self) -> SendOptions {
         let Self { delivery_mode, priority, time_to_live, .. } = *self;
-        SendOptions { delivery_mode, priority, time_to_live, ..SendOptions::default() }
+        SendOptions::default()
+            .with_delivery_mode(delivery_mode)
+            .with_priority(priority)
+            .with_time_to_live(time_to_live)
     }
 }

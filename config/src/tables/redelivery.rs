@@ -44,15 +44,16 @@ impl Table for RedeliveryOverrides {
 
     fn read(table: &TableReader<'_>) -> Option<Self> {
         let config = RedeliveryConfig::read(table)?;
-        Some(Self {
-            maximum_redeliveries: config.maximum_redeliveries.map(|maximum| u32::try_from(maximum).ok()),
-            initial_delay: config.initial_delay,
-            delay: config.delay,
-            backoff_multiplier: config.backoff_multiplier.map(Some),
-            maximum_delay: config.maximum_delay.map(Some),
-            jitter_percent: config.jitter_percent,
-            non_blocking: config.non_blocking,
-        })
+        let mut overrides = RedeliveryOverrides::default();
+        overrides.maximum_redeliveries =
+            config.maximum_redeliveries.map(|maximum| u32::try_from(maximum).ok());
+        overrides.initial_delay = config.initial_delay;
+        overrides.delay = config.delay;
+        overrides.backoff_multiplier = config.backoff_multiplier.map(Some);
+        overrides.maximum_delay = config.maximum_delay.map(Some);
+        overrides.jitter_percent = config.jitter_percent;
+        overrides.non_blocking = config.non_blocking;
+        Some(overrides)
     }
 }
 

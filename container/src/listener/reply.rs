@@ -169,7 +169,7 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         headers.correlation_id = self.correlation_id.or_else(|| headers.correlation_id.take());
         headers.message_type = self.message_type.or_else(|| headers.message_type.take());
         let priority = self.priority.map(Priority::new).transpose().map_err(ListenerError::dead_letter)?;
-        let options = SendOptions { priority, ..self.options };
+        let options = self.options.with_priority(priority);
         Ok(Some(Box::new(OutgoingReply { message, destination: self.destination, options })))
     }
 }

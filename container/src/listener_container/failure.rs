@@ -113,7 +113,7 @@ impl Failure {
         if !is_responder && !destination.is_temporary() {
             return;
         }
-        let options = SendOptions { timeout: Some(FAILURE_REPLY_TIMEOUT), ..settings.reply_options.clone() };
+        let options = settings.reply_options.clone().with_timeout(FAILURE_REPLY_TIMEOUT);
         // The worker's session may be transacted, and its transaction has been rolled back.
         let send = async {
             let session = delivery.session().connection().create_session(AcknowledgeMode::Auto).await?;

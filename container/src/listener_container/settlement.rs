@@ -112,7 +112,7 @@ pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
 
 /// Builds the [`Cause`] that tells the broker why a delivery failed.
 pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
-    Cause { kind, text: text.into(), listener: Some(listener.into()) }
+    Cause::failure(text).with_kind(kind).with_listener(Some(listener.into()))
 }
 
 /// Returns how to release a failed message, as selected by the error's [`Disposition`].
@@ -130,7 +130,7 @@ pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, Deliv
             (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::Postpone { delay } => {
-            let cause = Cause { kind: CauseKind::Resource, ..cause };
+            let cause = cause.with_kind(CauseKind::Resource);
             (Release::Redeliver { delay: Some(delay), cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::DeadLetter => (Release::DeadLetter { cause }, DeliveryOutcome::DeadLettered),

@@ -7,6 +7,7 @@ use super::DeliveryOutcome;
 
 /// The lifecycle state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ContainerState {
     /// The container is receiving messages.
     Running,
@@ -20,6 +21,7 @@ pub enum ContainerState {
 
 /// A snapshot of a container's state and counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ContainerStatus {
     /// The lifecycle state.
     pub state: ContainerState,
@@ -59,6 +61,7 @@ impl ContainerStatus {
 
 /// The result of stopping a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StopReport {
     /// Whether the stop was deferred because `stop` was called from the container's own handler. In that
     /// case, `abandoned` is empty and the container stops after the handler returns.
@@ -77,6 +80,7 @@ impl StopReport {
 
 /// A handler invocation that was still running when the shutdown timeout expired.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AbandonedInvocation {
     /// The listener's id.
     pub listener: String,

@@ -391,13 +391,12 @@ impl Worker {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
         let redelivery = &self.shared.settings.options.redelivery;
-        let options = ConsumerOptions {
-            prefetch: self.prefetch(),
-            adaptive_prefetch: true,
-            selector,
-            no_local: self.shared.settings.options.no_local,
-            redelivery: (*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()),
-        };
+        let options = ConsumerOptions::default()
+            .with_prefetch(self.prefetch())
+            .with_adaptive_prefetch(true)
+            .with_selector(selector)
+            .with_no_local(self.shared.settings.options.no_local)
+            .with_redelivery((*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()));
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?

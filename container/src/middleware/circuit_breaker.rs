@@ -110,7 +110,7 @@ impl Middleware for CircuitBreaker {
 
     fn pause(&self) -> Option<Pause> {
         match *self.state.lock() {
-            State::Open { until, .. } => Some(Pause { until, fault: Some("the circuit breaker is open") }),
+            State::Open { until, .. } => Some(Pause::until(until).with_fault("the circuit breaker is open")),
             State::Closed { .. } => None,
         }
     }

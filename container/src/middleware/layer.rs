@@ -61,6 +61,7 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 
 /// A period during which a listener receives no messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Pause {
     /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the application's clock.
     pub until: Timestamp,
@@ -68,6 +69,20 @@ pub struct Pause {
     /// given, the container shows the description in its status. A queue listener also releases its
     /// prefetched messages so that other consumers can receive them.
     pub fault: Option<&'static str>,
+}
+
+impl Pause {
+    /// Creates a pause for normal throttling, which ends at `until`.
+    #[must_use]
+    pub fn until(until: Timestamp) -> Self {
+        Self { until, fault: None }
+    }
+
+    /// Sets [`fault`](Self::fault).
+    #[must_use]
+    pub fn with_fault(self, fault: &'static str) -> Self {
+        Self { fault: Some(fault), ..self }
+    }
 }
 
 /// The remaining middleware of a listener, followed by its handler.

@@ -52,6 +52,6 @@ impl Middleware for RateLimit {
     }
 
     fn pause(&self) -> Option<Pause> {
-        Some(Pause { until: Timestamp(0).saturating_add(*self.next_slot.lock()), fault: None })
+        Some(Pause::until(Timestamp(0).saturating_add(*self.next_slot.lock())))
     }
 }

@@ -35,12 +35,14 @@ impl ManagedSaga for StoredSaga {
     }
 
     async fn counts(&self) -> Result<Vec<SagaCount>> {
-        let describe = |InstanceCount { status, state, instances, oldest }| SagaCount {
-            saga: self.name.to_owned(),
-            status,
-            state,
-            instances,
-            oldest_seconds: oldest.as_secs(),
+        let describe = |InstanceCount { status, state, instances, oldest }| {
+            let mut count = SagaCount::default();
+            count.saga = self.name.to_owned();
+            count.status = status;
+            count.state = state;
+            count.instances = instances;
+            count.oldest_seconds = oldest.as_secs();
+            count
         };
         Ok(self.store.counts(self.name).await?.into_iter().map(describe).collect())
     }
@@ -49,33 +51,36 @@ impl ManagedSaga for StoredSaga {
         let status = query.status.as_deref().unwrap_or(Status::Running.name());
         let min_age = Duration::from_secs(query.min_age_seconds.unwrap_or(0));
         let instances = self.store.list(self.name, status, query.state.as_deref(), min_age).await?;
-        let describe =
-            |InstanceSummary { key, state, age }| SagaSummary { key, state, age_seconds: age.as_secs() };
+        let describe = |InstanceSummary { key, state, age }| {
+            let mut summary = SagaSummary::default();
+            summary.key = key;
+            summary.state = state;
+            summary.age_seconds = age.as_secs();
+            summary
+        };
         Ok(instances.into_iter().map(describe).collect())
     }
 
     async fn find(&self, key: &str) -> Result<Option<SagaInstance>> {
         let Some(instance) = self.store.find(self.name, key).await? else { return Ok(None) };
-        let describe = |Event { at, method, kind, state, detail }| SagaEvent {
-            at,
-            method,
-            outcome: kind.name().to_owned(),
-            state,
-            detail,
+        let describe = |Event { at, method, kind, state, detail }| {
+            let mut event = SagaEvent::default();
+            event.at = at;
+            event.method = method;
+            event.outcome = kind.name().to_owned();
+            event.state = state;
+            event.detail = detail;
+            event
         };
-        Ok(Some(SagaInstance {
-            status: instance.status().name().to_owned(),
-            state: instance.state_name,
-            data: String::from_utf8_lossy(&instance.state).into_owned(),
-            timeouts: instance
-                .record
-                .timeouts
-                .into_iter()
-                .map(|(method, (due_at, _))| (method, due_at))
-                .collect(),
-            traceparent: instance.record.traceparent,
-            history: instance.record.history.into_iter().map(describe).collect(),
-        }))
+        let mut found = SagaInstance::default();
+        found.status = instance.status().name().to_owned();
+        found.state = instance.state_name;
+        found.data = String::from_utf8_lossy(&instance.state).into_owned();
+        found.timeouts =
+            instance.record.timeouts.into_iter().map(|(method, (due_at, _))| (method, due_at)).collect();
+        found.traceparent = instance.record.traceparent;
+        found.history = instance.record.history.into_iter().map(describe).collect();
+        Ok(Some(found))
     }
 
     async fn retry(&self, key: &str) -> Result<bool> {

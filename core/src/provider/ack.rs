@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::id::{SubscriptionId, TransactionId};
+use crate::setters::setters;
 
 /// An acknowledgement for a range of a subscription's deliveries.
 ///
@@ -83,6 +84,7 @@ pub enum AckKind {
 
 /// The reason why a message was returned to the broker for redelivery or was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Cause {
     /// The failure category.
     pub kind: CauseKind,
@@ -93,6 +95,11 @@ pub struct Cause {
 }
 
 impl Cause {
+    setters! {
+        with_kind(kind: CauseKind);
+        with_listener(listener: Option<Arc<str>>);
+    }
+
     /// Creates a cause of kind [`CauseKind::Failure`].
     #[must_use]
     pub fn failure(text: impl Into<Arc<str>>) -> Self {
@@ -110,6 +117,7 @@ impl Cause {
 
 /// The category of a failure. Determines whether the failure counts towards the redelivery limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CauseKind {
     /// The application failed to process the message. Counts towards the redelivery limit.
     Failure,

@@ -13,11 +13,20 @@ use crate::xa::XaCode;
 
 /// A destination's memory usage, reported by [`ProviderError::MemoryFull`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MemoryHolder {
     /// The destination name.
     pub destination: String,
     /// Bytes used by the destination's messages, including messages sent in uncommitted transactions.
     pub bytes: u64,
+}
+
+impl MemoryHolder {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(destination: String, bytes: u64) -> Self {
+        Self { destination, bytes }
+    }
 }
 
 /// An error reported by a provider.

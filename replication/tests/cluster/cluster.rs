@@ -258,12 +258,10 @@ async fn serve(
     mut stopped: oneshot::Receiver<()>,
 ) -> Result<(), Error> {
     // A delayed message would be overtaken, and a dead letter would look lost.
-    let redelivery = RedeliveryPolicy {
-        maximum_redeliveries: None,
-        initial_delay: Duration::ZERO,
-        delay: Duration::ZERO,
-        ..RedeliveryPolicy::default()
-    };
+    let redelivery = RedeliveryPolicy::default()
+        .with_maximum_redeliveries(None)
+        .with_initial_delay(Duration::ZERO)
+        .with_delay(Duration::ZERO);
     let config =
         BrokerConfig { redelivery, send_timeout: crate::workload::DEADLINE, ..BrokerConfig::default() };
     loop {

@@ -102,7 +102,7 @@ impl Import {
         let upload =
             SendBody::from_owned_reader(progress("Importing", Some(file.metadata()?.len())).wrap_read(file));
         let result: ImportResult = parse(api.request(Method::POST, "import", upload).with_context(failure)?)?;
-        let ImportResult { queues, subscriptions, messages } = result;
+        let ImportResult { queues, subscriptions, messages, .. } = result;
         terminal.print(
             &result,
             format!(

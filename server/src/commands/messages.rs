@@ -129,7 +129,9 @@ impl Send {
             }
         }
         let text = format!("Sent {} message(s) to {}.", ids.len(), self.destination);
-        terminal.print(&SendResponse { ids }, text)
+        let mut response = SendResponse::default();
+        response.ids = ids;
+        terminal.print(&response, text)
     }
 
     fn send_batches(&self, ids: &mut Vec<String>) -> Result<()> {
@@ -150,8 +152,10 @@ impl Send {
                 size += body.len();
                 messages.push(self.message(body));
             }
-            let response: SendResponse =
-                api.post(&format!("{path}/messages"), &SendRequest { messages, time_to_live_ms })?;
+            let mut request = SendRequest::default();
+            request.messages = messages;
+            request.time_to_live_ms = time_to_live_ms;
+            let response: SendResponse = api.post(&format!("{path}/messages"), &request)?;
             ids.extend(response.ids);
             bar.set_position(ids.len() as u64);
         }
@@ -171,15 +175,14 @@ impl Send {
     fn message(&self, body: String) -> MessageData {
         let delay = self.delay.map(|delay| (DELAY.to_owned(), TypedValue(delay.cast_signed().into())));
         let cron = self.cron.as_deref().map(|cron| (CRON.to_owned(), TypedValue(cron.into())));
-        MessageData {
-            persistent: Some(!self.non_persistent),
-            priority: self.priority,
-            correlation_id: self.correlation_id.clone(),
-            reply_to: self.reply_to.clone(),
-            properties: self.properties.iter().cloned().chain(delay).chain(cron).collect(),
-            body: body_data(body, self.bytes),
-            ..MessageData::default()
-        }
+        let mut message = MessageData::default();
+        message.persistent = Some(!self.non_persistent);
+        message.priority = self.priority;
+        message.correlation_id = self.correlation_id.clone();
+        message.reply_to = self.reply_to.clone();
+        message.properties = self.properties.iter().cloned().chain(delay).chain(cron).collect();
+        message.body = body_data(body, self.bytes);
+        message
     }
 }
 
@@ -208,7 +211,7 @@ impl Receive {
             api.request(Method::GET, &path, ())?;
         }
         for received in 0..self.count {
-            let ReceiveResponse { lease, messages } = self.next(&api, &path)?;
+            let ReceiveResponse { lease, messages, .. } = self.next(&api, &path)?;
             let lease = lease.ok_or_else(|| {
                 Incomplete(format!("timed out after receiving {received} of {} message(s)", self.count))
             })?;
@@ -229,11 +232,9 @@ impl Receive {
         loop {
             let wait = remaining.min(MAX_WAIT_MILLISECONDS);
             remaining -= wait;
-            let request = ReceiveRequest {
-                selector: self.selector.clone(),
-                timeout_ms: Some(wait),
-                ..ReceiveRequest::default()
-            };
+            let mut request = ReceiveRequest::default();
+            request.selector = self.selector.clone();
+            request.timeout_ms = Some(wait);
             let response: ReceiveResponse = api.post(&format!("{queue}/receive"), &request)?;
             if response.lease.is_some() || remaining == 0 {
                 return Ok(response);

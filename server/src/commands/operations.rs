@@ -27,12 +27,11 @@ pub(crate) struct Filter {
 
 impl Filter {
     pub(super) fn to_request(&self) -> MessageFilter {
-        MessageFilter {
-            selector: self.selector.clone(),
-            ids: self.ids.clone(),
-            limit: self.limit,
-            ..MessageFilter::default()
-        }
+        let mut filter = MessageFilter::default();
+        filter.selector = self.selector.clone();
+        filter.ids = self.ids.clone();
+        filter.limit = self.limit;
+        filter
     }
 
     /// Returns how many messages must match, which is known only if they are selected by id alone.
@@ -117,12 +116,10 @@ impl Retry {
         let (None, Some([id]), None) = (selector, ids.as_deref(), limit) else {
             bail!("an edit applies to one message; select it with a single --id");
         };
-        let mut request = EditRequest {
-            id: id.clone(),
-            body: None,
-            set_properties: properties.into_iter().collect(),
-            remove_properties: removed,
-        };
+        let mut request = EditRequest::default();
+        request.id = id.clone();
+        request.set_properties = properties.into_iter().collect();
+        request.remove_properties = removed;
         if has_body {
             let content = read_body(open_input(body.as_deref(), file.as_deref())?, bytes)?;
             request.body = Some(body_data(content, bytes));
@@ -148,7 +145,10 @@ impl Move {
         if !copy {
             terminal.confirm(&format!("move {} to {to}", selection.describe()))?;
         }
-        let request = MoveRequest { to, copy, filter: selection.filter.to_request() };
+        let mut request = MoveRequest::default();
+        request.to = to;
+        request.copy = copy;
+        request.filter = selection.filter.to_request();
         selection.execute("move", &request, if copy { "Copied" } else { "Moved" }, terminal)
     }
 }

@@ -122,7 +122,9 @@ impl Subscriptions {
                     encode(&subscription.client_id),
                     encode(&subscription.name)
                 );
-                let request = AssignRequest { user: to, previous_user: from };
+                let mut request = AssignRequest::default();
+                request.user = to;
+                request.previous_user = from;
                 let assigned: AssignResponse = self.endpoint.client()?.post(&path, &request)?;
                 let text = format!("The subscription is now {}:{}.", assigned.client_id, assigned.name);
                 return terminal.print(&assigned, text);

@@ -69,15 +69,15 @@ impl Batch<'_> {
         let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
         // An expired message is still sent, so that the broker applies its expiry policy.
         let remaining = |lifetime: Duration| lifetime.saturating_sub(row.age).max(Duration::from_millis(1));
-        let options = SendOptions {
-            delivery_mode: Some(headers.delivery_mode),
-            priority: Some(headers.priority),
-            time_to_live: headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
-            timeout: Some(self.lease / 10),
-            synchronous: Some(true),
-            // The message already carries its delivery time.
-            delivery_delay: None,
-        };
+        // The message already carries its delivery time, so it needs no delay.
+        let options = SendOptions::default()
+            .with_delivery_mode(headers.delivery_mode)
+            .with_priority(headers.priority)
+            .with_time_to_live(
+                headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
+            )
+            .with_timeout(self.lease / 10)
+            .with_synchronous(true);
         let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
         let send = async {
             let producer =

@@ -461,7 +461,7 @@ impl Instance {
     ) -> sqlx::Result<()> {
         envelope::address(&mut message, &self.key, method);
         let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
-        let options = SendOptions { priority: Some(message.headers().priority), ..SendOptions::default() };
+        let options = SendOptions::default().with_priority(message.headers().priority);
         set_send_headers(&mut message, queue, &id, &options, self.now);
         let group = keys::group_key(&message, Some(&self.sender()));
         let message = send::encode(&mut message, message_key)?;

@@ -131,7 +131,7 @@ impl Queue {
     pub(super) fn from_row(row: &Row) -> serde_json::Result<Self> {
         let ([last_sequence, enqueued, acknowledged, dead_lettered], [since]) =
             (row.required(), row.nullable());
-        let totals = LifetimeStats { enqueued, acknowledged, dead_lettered };
+        let totals = LifetimeStats::new(enqueued, acknowledged, dead_lettered);
         let state = QueueState { last_sequence, totals, offline_since: since.map(Timestamp) };
         Ok(Self { state, ..serde_json::from_slice(&row.data)? })
     }

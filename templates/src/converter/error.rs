@@ -80,6 +80,7 @@ pub enum ConversionError {
 
 /// Identifies the message whose conversion failed with a [`ConversionError`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MessageContext {
     /// The message's id.
     pub id: Option<String>,

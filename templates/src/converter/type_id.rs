@@ -11,6 +11,7 @@ use super::{ConversionError, MessageConverter, Visit};
 
 /// The settings of a [`TypeIdConverter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TypeIds {
     /// The name of the property that holds the type id. Default: `_type`.
     pub property: String,
@@ -69,7 +70,8 @@ impl TypeIds {
 ///     id: u64,
 /// }
 ///
-/// let ids = TypeIds { mappings: [("Order".into(), "com.acme.Order".into())].into(), ..TypeIds::default() };
+/// let mut ids = TypeIds::default();
+/// ids.mappings.insert("Order".into(), "com.acme.Order".into());
 /// let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
 /// let message = converter.encode(&Order { id: 7 })?;
 /// assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));

@@ -108,7 +108,7 @@ impl<D> SendBuilder<'_, D> {
 
     async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
         let (destination, options) = self.resolve()?;
-        let options = SendOptions { synchronous: Some(true), ..options };
+        let options = options.with_synchronous(true);
         let messages: Vec<_> = messages
             .into_iter()
             .map(|message| self.prepare(message).map(Arc::new))
@@ -151,7 +151,7 @@ impl<D> SendBuilder<'_, D> {
             return Ok(SendCompletion(receiver));
         }
         let (destination, options) = self.resolve()?;
-        let options = SendOptions { synchronous: Some(true), ..options };
+        let options = options.with_synchronous(true);
         let message = self.prepare(message)?;
         let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
         let send = start(async move {

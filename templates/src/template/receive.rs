@@ -145,12 +145,10 @@ impl JmsTemplate {
         selector: &str,
     ) -> Result<(Lease, Consumer), TemplateError> {
         let selector = Selector::parse_optional(selector).map_err(Error::from)?;
-        let options = ConsumerOptions {
-            prefetch: Some(0),
-            selector,
-            no_local: self.settings.no_local,
-            ..ConsumerOptions::default()
-        };
+        let options = ConsumerOptions::default()
+            .with_prefetch(0)
+            .with_selector(selector)
+            .with_no_local(self.settings.no_local);
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
         let lease = self.sessions.lease(Purpose::Receive, self.propagation).await?;
         match lease.session().create_consumer_with(&destination, &options).await {
@@ -181,7 +179,7 @@ async fn release_unconverted(lease: &Lease, delivery: &Delivery, error: Conversi
         Settlement::Transacted => CauseKind::Failure,
         Settlement::Auto => CauseKind::Conversion,
     };
-    let cause = Cause { kind, text: error.to_string().into(), listener: None };
+    let cause = Cause::failure(error.to_string()).with_kind(kind);
     // If the release fails, the message is requeued when the session closes.
     let _ = delivery.release(Release::Redeliver { delay: None, cause }).await;
     error.into()

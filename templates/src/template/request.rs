@@ -97,7 +97,7 @@ impl<D> SendBuilder<'_, D> {
         }
         let (destination, options) = self.resolve()?;
         // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
-        let options = SendOptions { synchronous: Some(true), ..options };
+        let options = options.with_synchronous(true);
         let mut request = self.prepare(request)?;
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;

@@ -44,7 +44,7 @@ impl JmsTemplate {
         let consumer = session.create_consumer(&replies).await?;
         submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
         // The protocol does not mark the end of a listing, so a message without a job id follows the replies.
-        let last = SendOptions { priority: Some(Priority::new(0)?), ..request_options() };
+        let last = request_options().with_priority(Priority::new(0)?);
         session.send(&replies, &Message::new(Body::Empty), &last).await?;
         let mut list = Vec::new();
         while let Some(reply) = consumer.receive().await?
@@ -119,9 +119,5 @@ async fn submit(session: &Session, action: SchedulerAction, destination: &Destin
 }
 
 fn request_options() -> SendOptions {
-    SendOptions {
-        delivery_mode: Some(DeliveryMode::NonPersistent),
-        synchronous: Some(true),
-        ..SendOptions::default()
-    }
+    SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent).with_synchronous(true)
 }

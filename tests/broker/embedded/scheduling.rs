@@ -46,7 +46,7 @@ impl PagingBroker {
             let mut message = Message::text(seconds.to_string());
             Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
             let priority = Priority::new(4 + (seconds % 2) as u8).ok();
-            let options = SendOptions { priority, ..SendOptions::default() };
+            let options = SendOptions::default().with_priority(priority);
             ids.push(session.send(&orders(), &message, &options).await.unwrap().to_string());
         }
         session.commit().await.unwrap();

@@ -189,7 +189,7 @@ fn dlq_waits_at_least_a_minute_before_retrying_an_undeliverable_message() {
     for (initial_delay, wait) in [(0, 60), (1, 60), (90, 90)] {
         let initial_delay = Duration::from_secs(initial_delay);
         let mut harness = Harness::with_config(BrokerConfig {
-            redelivery: RedeliveryPolicy { initial_delay, ..RedeliveryPolicy::default() },
+            redelivery: RedeliveryPolicy::default().with_initial_delay(initial_delay),
             ..BrokerConfig::default()
         });
         let (connection, dlq) = (harness.connect(), queue("DLQ.orders"));

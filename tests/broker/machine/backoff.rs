@@ -11,13 +11,11 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
 fn backoff_is_capped_at_maximum_delay() {
-    let policy = RedeliveryPolicy {
-        maximum_redeliveries: Some(40),
-        backoff_multiplier: Some(10.0),
-        maximum_delay: Some(Duration::from_secs(1)),
-        initial_delay: Duration::from_millis(100),
-        ..RedeliveryPolicy::default()
-    };
+    let policy = RedeliveryPolicy::default()
+        .with_maximum_redeliveries(Some(40))
+        .with_backoff_multiplier(Some(10.0))
+        .with_maximum_delay(Some(Duration::from_secs(1)))
+        .with_initial_delay(Duration::from_millis(100));
     let mut harness = Harness::with_config(BrokerConfig { redelivery: policy, ..BrokerConfig::default() });
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -40,7 +38,7 @@ fn backoff_is_capped_at_maximum_delay() {
 #[test]
 fn jitter_gives_different_redelivery_times_to_messages_that_fail_together() {
     const MESSAGE_COUNT: u64 = 100;
-    let policy = RedeliveryPolicy { non_blocking: true, jitter_percent: 15, ..RedeliveryPolicy::default() };
+    let policy = RedeliveryPolicy::default().with_non_blocking(true).with_jitter_percent(15);
     let mut harness = Harness::with_config(BrokerConfig { redelivery: policy, ..BrokerConfig::default() });
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(200));

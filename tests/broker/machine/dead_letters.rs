@@ -186,7 +186,7 @@ fn message_is_dead_lettered_even_if_the_memory_limit_is_reached() {
 fn message_is_never_dead_lettered_if_redeliveries_are_unlimited() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let unlimited = corriere_core::RedeliveryPolicy { maximum_redeliveries: None, ..policy() };
+    let unlimited = policy().with_maximum_redeliveries(None);
     let consumer = harness.consumer_with(connection, &orders, window(5), Some(unlimited));
     harness.send(connection, message(&orders, 1));
     for number in 1..=50 {

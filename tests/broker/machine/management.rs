@@ -13,7 +13,10 @@ use super::harness::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn done(count: u64) -> OperationCounts {
-    OperationCounts { matched: count, done: count, ..OperationCounts::default() }
+    let mut counts = OperationCounts::default();
+    counts.matched = count;
+    counts.done = count;
+    counts
 }
 
 fn store_full() -> Result<(), StoreError> {
@@ -104,10 +107,15 @@ fn purge_and_move_skip_in_flight_messages() {
     harness.begin(connection, 1);
     // The ack marks the message as delivered, which extends the window by one.
     harness.ack_in(consumer, 1, 1, 1);
-    let expected = OperationCounts { matched: 5, done: 1, skipped: 4, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 5;
+    expected.done = 1;
+    expected.skipped = 4;
     assert_eq!(harness.run_admin(&orders, AdminAction::Purge, |_| true), expected);
     let target = queue("away");
-    let expected = OperationCounts { matched: 4, skipped: 4, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 4;
+    expected.skipped = 4;
     assert_eq!(harness.run_admin(&orders, AdminAction::Move(target), |_| true), expected);
     harness.commit(connection, 1);
     harness.ack(consumer, 2, 4, AckKind::Standard);
@@ -182,7 +190,9 @@ fn dlq_retry_skips_messages_without_a_valid_original_destination() {
     properties
         .set_unchecked("dlqOriginalDestination", corriere_core::Value::String("temp-queue://gone".into()));
     harness.send(connection, unroutable);
-    let expected = OperationCounts { matched: 2, without_destination: 2, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 2;
+    expected.without_destination = 2;
     assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true), expected);
     assert_eq!(harness.pending(&dlq), [1, 2]);
 }
@@ -192,7 +202,9 @@ fn dead_letter_from_a_topic_is_retried_only_if_the_topic_has_subscribers() {
     let mut harness = Harness::new();
     let (prices, dlq) = (Destination::topic("prices").unwrap(), queue("DLQ.topic.prices"));
     create_dead_letters(&mut harness, &prices, 2);
-    let expected = OperationCounts { matched: 2, without_destination: 2, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 2;
+    expected.without_destination = 2;
     assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true), expected);
     assert_eq!(harness.stats(&dlq).pending, 2);
     let connection = harness.connect();
@@ -251,7 +263,7 @@ fn message_stays_in_its_queue_if_a_move_fails_because_the_store_is_full() {
     let mut harness = Harness::new();
     let (orders, target) = (filled_queue(&mut harness, "orders", 2), queue("away"));
     let connection = harness.connect();
-    let non_blocking_policy = corriere_core::RedeliveryPolicy { non_blocking: true, ..policy() };
+    let non_blocking_policy = policy().with_non_blocking(true);
     let consumer = harness.consumer_with(connection, &orders, window(1), Some(non_blocking_policy));
     harness.ack(consumer, 1, 1, failed());
     harness.close_session(consumer);
@@ -262,7 +274,10 @@ fn message_stays_in_its_queue_if_a_move_fails_because_the_store_is_full() {
     harness.complete_batch(store_full());
     assert!(harness.admin_results.is_empty(), "the request should wait for all batches");
     harness.complete_batch(Ok(()));
-    let expected = OperationCounts { matched: 2, done: 1, rejected_full: 1, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 2;
+    expected.done = 1;
+    expected.rejected_full = 1;
     assert_eq!(harness.admin_results.pop(), Some((request_id, Ok(expected))));
     harness.store_paused = false;
     assert_eq!((harness.pending(&orders), harness.pending(&target)), (vec![1], vec![2]));
@@ -355,7 +370,10 @@ fn copy_leaves_the_source_queue_unchanged_and_respects_the_memory_limit() {
     let (orders, target) = (filled_queue(&mut harness, "orders", 3), queue("away"));
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(1));
-    let expected = OperationCounts { matched: 3, done: 2, rejected_full: 1, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 3;
+    expected.done = 2;
+    expected.rejected_full = 1;
     assert_eq!(harness.run_admin(&orders, AdminAction::Copy(target.clone()), |_| true), expected);
     assert_eq!((harness.pending(&orders), harness.pending(&target)), (vec![1, 2, 3], vec![1, 2]));
     assert_eq!(harness.stats(&orders).moved_out, 0);
@@ -378,7 +396,9 @@ fn blocked_sends_wait_for_pending_admin_copies_after_store_space_is_freed() {
     assert_eq!(harness.pending_batches.len(), 1, "the send should wait for the second copy");
     assert!(harness.admin_results.is_empty());
     harness.complete_batch(store_full());
-    let expected = OperationCounts { matched: 2, rejected_full: 2, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 2;
+    expected.rejected_full = 2;
     assert_eq!(harness.admin_results.pop(), Some((request_id, Ok(expected))));
     assert_eq!(
         (harness.resume_count, harness.pending_batches.len()),
@@ -417,7 +437,9 @@ fn messages_can_be_moved_between_temporary_and_regular_queues() {
     harness.call_ok(connection, Command::DeleteTemporary { destination: temporary.clone() });
     assert_eq!(harness.machine.memory_used(), 0);
     harness.send(connection, message(&orders, 3));
-    let expected = OperationCounts { matched: 1, without_destination: 1, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 1;
+    expected.without_destination = 1;
     assert_eq!(harness.run_admin(&orders, AdminAction::Move(temporary), |_| true), expected);
 }
 
@@ -451,7 +473,9 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
     let request =
         AdminRequest::Apply(MessageOperation { source: orders.into(), action: AdminAction::Purge, messages });
     harness.step(Input::Admin { request_id: RequestId(999), request });
-    let expected = OperationCounts { matched: 1, skipped: 1, ..OperationCounts::default() };
+    let mut expected = OperationCounts::default();
+    expected.matched = 1;
+    expected.skipped = 1;
     assert_eq!(harness.admin_results.pop().unwrap().1, Ok(expected));
 }
 

@@ -17,8 +17,7 @@ fn policy_for(queues: &str) -> DestinationPolicy {
 }
 
 fn max_redeliveries(queues: &str, maximum: u32) -> DestinationPolicy {
-    let redelivery =
-        RedeliveryOverrides { maximum_redeliveries: Some(Some(maximum)), ..RedeliveryOverrides::default() };
+    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(maximum));
     DestinationPolicy { redelivery, ..policy_for(queues) }
 }
 
@@ -31,8 +30,8 @@ fn with_policies(policies: impl IntoIterator<Item = DestinationPolicy>) -> Harne
 /// the consumer's own `maximum_redeliveries` setting, if any.
 fn count_deliveries(harness: &mut Harness, destination: &Destination, consumer_override: Option<u32>) -> u32 {
     let connection = harness.connect();
-    let consumer_override = consumer_override
-        .map(|maximum| corriere_core::RedeliveryPolicy { maximum_redeliveries: Some(maximum), ..policy() });
+    let consumer_override =
+        consumer_override.map(|maximum| policy().with_maximum_redeliveries(Some(maximum)));
     let consumer = harness.consumer_with(connection, destination, window(1), consumer_override);
     harness.send(connection, message(destination, 1));
     let mut count = 0;

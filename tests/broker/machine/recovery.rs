@@ -35,7 +35,7 @@ fn failed_times(failed_deliveries: u32) -> DeliveryState {
 /// number equals its stored id.
 fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
     let orders = queue("orders");
-    let totals = LifetimeStats { enqueued: 9, acknowledged: 5, dead_lettered: 1 };
+    let totals = LifetimeStats::new(9, 5, 1);
     let ids: Vec<_> = messages.iter().map(|message| message.stored).collect();
     let messages = (1..).zip(messages).map(|(sequence, it)| RecoveredMessage { sequence, ..it }).collect();
     let queues = vec![RecoveredQueue {
@@ -172,7 +172,7 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
     harness.advance(std::time::Duration::from_secs(1));
     harness.mark_delivered(consumer, 4);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 2))]);
-    let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("disk full") };
+    let cause = Cause::failure("disk full").with_kind(CauseKind::Resource);
     harness.ack(consumer, 4, 4, AckKind::Redelivered { delay: None, cause });
     assert_eq!(recorded(&mut harness), [(0, None)], "an uncounted requeue should clear the slot");
     let other = harness.consumer(connection, &queue("other"), window(9));

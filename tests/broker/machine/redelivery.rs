@@ -12,11 +12,11 @@ use corriere_broker::machine::Input;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn unlimited() -> RedeliveryPolicy {
-    RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() }
+    RedeliveryPolicy::default().with_maximum_redeliveries(None)
 }
 
 fn non_blocking() -> RedeliveryPolicy {
-    RedeliveryPolicy { non_blocking: true, ..policy() }
+    policy().with_non_blocking(true)
 }
 
 #[test]
@@ -205,12 +205,10 @@ fn prefetched_messages_are_redispatched_even_if_redelivery_is_non_blocking() {
 
 #[test]
 fn backoff_is_tracked_per_message() {
-    let backoff = RedeliveryPolicy {
-        maximum_redeliveries: Some(3),
-        initial_delay: Duration::from_millis(100),
-        backoff_multiplier: Some(2.0),
-        ..non_blocking()
-    };
+    let backoff = non_blocking()
+        .with_maximum_redeliveries(Some(3))
+        .with_initial_delay(Duration::from_millis(100))
+        .with_backoff_multiplier(Some(2.0));
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer_with(connection, &orders, window(200), Some(backoff));
@@ -323,7 +321,7 @@ fn first_conversion_failure_does_not_count_as_a_delivery_attempt() {
     harness.send(connection, message(&orders, 2));
     let conversion = || AckKind::Redelivered {
         delay: None,
-        cause: Cause { kind: CauseKind::Conversion, ..Cause::failure("not a number") },
+        cause: Cause::failure("not a number").with_kind(CauseKind::Conversion),
     };
     harness.received(consumer);
     harness.ack(consumer, 1, 1, conversion());
@@ -432,13 +430,13 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
 fn delivery_is_retried_indefinitely_at_a_fixed_delay_while_resources_are_exhausted() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let exponential = RedeliveryPolicy { backoff_multiplier: Some(10.0), ..policy() };
+    let exponential = policy().with_backoff_multiplier(Some(10.0));
     let consumer = harness.consumer_with(connection, &orders, window(5), Some(exponential));
     harness.send(connection, message(&orders, 1));
     harness.ack(consumer, 1, 1, failed());
     harness.advance(SECOND);
     for number in 2..=9 {
-        let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("no memory for the mail") };
+        let cause = Cause::failure("no memory for the mail").with_kind(CauseKind::Resource);
         harness.ack(consumer, number, number, AckKind::Redelivered { delay: None, cause });
         harness.received(consumer);
         harness.advance(SECOND - Duration::from_millis(1));

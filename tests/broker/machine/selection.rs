@@ -227,7 +227,7 @@ struct Model {
 
 impl Model {
     fn new(spills: bool) -> Self {
-        let redelivery = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
+        let redelivery = RedeliveryPolicy::default().with_maximum_redeliveries(None);
         let config =
             BrokerConfig { redelivery, temp_directory: spills.then(|| "unused".into()), ..small_memory() };
         let mut harness = Harness::with_paging(config);

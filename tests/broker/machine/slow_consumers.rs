@@ -110,7 +110,7 @@ fn consumer_waiting_for_a_delayed_redelivery_is_not_reported_as_slow() {
 fn consumer_is_reported_as_slow_again_if_it_stalls_after_a_redelivery() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let no_delay = RedeliveryPolicy { initial_delay: Duration::ZERO, ..policy() };
+    let no_delay = policy().with_initial_delay(Duration::ZERO);
     let consumer = harness.consumer_with(connection, &orders, bounded(1, 1), Some(no_delay));
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));

@@ -338,7 +338,7 @@ fn resending_a_message_during_its_commit_fails_with_an_in_doubt_error() {
 fn messages_dead_lettered_by_a_rollback_keep_their_queue_order() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
-    let no_redelivery = RedeliveryPolicy { maximum_redeliveries: Some(0), ..policy() };
+    let no_redelivery = policy().with_maximum_redeliveries(Some(0));
     let consumer = harness.consumer_with(connection, &orders, window(9), Some(no_redelivery));
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));

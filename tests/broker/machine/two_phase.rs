@@ -303,8 +303,7 @@ fn rollback_of_a_recovered_branch_applies_the_redelivery_limit_of_the_queue() {
     let prepared =
         vec![PreparedTransaction { xid: xid(1), sends: Vec::new(), ids: Vec::new(), acknowledged }];
     let recovered = Recovered { queues, prepared, last_id: StoredId(1), ..Recovered::default() };
-    let redelivery =
-        RedeliveryOverrides { maximum_redeliveries: Some(Some(0)), ..RedeliveryOverrides::default() };
+    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
     let pattern = DestinationPattern::queue("orders").unwrap();
     let no_redelivery = DestinationPolicy { redelivery, ..DestinationPolicy::new(pattern) };
     let config = BrokerConfig { policies: vec![no_redelivery], ..BrokerConfig::default() };

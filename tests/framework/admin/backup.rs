@@ -69,13 +69,13 @@ async fn imported_messages_and_subscriptions_match_the_export() {
     subscriber.create_durable_consumer(&topic, "early").await.unwrap().close().await.unwrap();
     send_text(&producer, &topic, "only for the early subscription").await;
     let selector = "JMSPriority = 6".parse().ok();
-    let options = ConsumerOptions { selector, no_local: true, ..Default::default() };
+    let options = ConsumerOptions::default().with_selector(selector).with_no_local(true);
     // The messages of this subscription are in flight during the export.
     let _late = subscriber.create_durable_consumer_with(&topic, "late", &options).await.unwrap();
     let pattern = Destination::topic("news.>").unwrap();
     subscriber.create_shared_durable_consumer(&pattern, "workers").await.unwrap().close().await.unwrap();
     let time_to_live = Some(Duration::from_secs(3600));
-    let options = SendOptions { priority: Priority::new(6).ok(), time_to_live, ..Default::default() };
+    let options = SendOptions::default().with_priority(Priority::new(6).ok()).with_time_to_live(time_to_live);
     for message in message_of_every_type() {
         producer.send(&queue("work"), &message, &options).await.unwrap();
         producer.send(&topic, &message, &options).await.unwrap();
@@ -133,7 +133,7 @@ async fn import_restores_purged_messages_in_order_without_rejecting_them_as_dupl
     let (app, client) = start("").await;
     client.send("queues/work", 2);
     client.send("queues/other", 1);
-    let options = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..Default::default() };
+    let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
     session(&app, "").await.send(&queue("work"), &Message::text("last"), &options).await.unwrap();
     let (_, export) = client.call("GET export?destination=work", "");
     client.ok("POST queues/work/purge", "{}");

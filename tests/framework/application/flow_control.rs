@@ -43,13 +43,9 @@ fn numbered(number: u32, bytes: usize) -> Message {
 }
 
 async fn send(session: &Session, to: &Destination, message: &Message, delivery_mode: DeliveryMode) {
-    or_timeout(session.send(
-        to,
-        message,
-        &SendOptions { delivery_mode: Some(delivery_mode), ..SendOptions::default() },
-    ))
-    .await
-    .unwrap();
+    or_timeout(session.send(to, message, &SendOptions::default().with_delivery_mode(delivery_mode)))
+        .await
+        .unwrap();
 }
 
 async fn check_bystander(url: &str) {

@@ -114,15 +114,14 @@ fn every_supported_table_and_key_is_parsed() {
     assert!(broker.dead_letter_non_persistent);
     assert_eq!(
         broker.redelivery,
-        RedeliveryPolicy {
-            maximum_redeliveries: None,
-            initial_delay: Duration::from_millis(200),
-            delay: Duration::from_secs(1),
-            backoff_multiplier: Some(2.0),
-            maximum_delay: Some(Duration::from_secs(60)),
-            jitter_percent: 15,
-            non_blocking: true,
-        }
+        RedeliveryPolicy::default()
+            .with_maximum_redeliveries(None)
+            .with_initial_delay(Duration::from_millis(200))
+            .with_delay(Duration::from_secs(1))
+            .with_backoff_multiplier(Some(2.0))
+            .with_maximum_delay(Some(Duration::from_secs(60)))
+            .with_jitter_percent(15)
+            .with_non_blocking(true)
     );
 
     let [orders, prices] = ["orders", "prices"].map(|name| broker.policies.get(name).unwrap());
@@ -131,11 +130,7 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(orders.dead_letter_non_persistent, Some(false));
     assert_eq!(
         orders.redelivery,
-        RedeliveryOverrides {
-            maximum_redeliveries: Some(None),
-            jitter_percent: Some(0),
-            ..RedeliveryOverrides::default()
-        }
+        RedeliveryOverrides::default().with_maximum_redeliveries(None).with_jitter_percent(0)
     );
     assert_eq!(prices.pattern.value, DestinationPattern::topic("shop.*.prices").unwrap());
     assert_eq!((prices.prefetch, &prices.redelivery), (None, &RedeliveryOverrides::default()));

@@ -226,7 +226,7 @@ async fn delivery_fails_if_the_handler_returns_a_nested_result() {
 async fn ignores_send_error(text: String, delivery: Delivery, session: Session) -> Result<(), ListenerError> {
     session.send(&queue("replies"), &json(&text), &SendOptions::default()).await?;
     let size = if delivery.delivery_count() == 1 { 2_000_000 } else { 10 };
-    let options = SendOptions { timeout: Some(secs(0)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(secs(0));
     let sent = session.send(&queue("audit"), &Message::bytes(vec![0; size]), &options).await;
     assert_eq!(sent.is_ok(), delivery.delivery_count() > 1);
     Ok(())
@@ -271,7 +271,7 @@ async fn request_keeps_its_delivery_count_if_the_broker_has_no_memory_for_the_re
         let settings = corriere_broker::BrokerConfig {
             memory_limit: 4_000,
             send_timeout: std::time::Duration::ZERO,
-            redelivery: RedeliveryPolicy { maximum_redeliveries: Some(1), ..RedeliveryPolicy::default() },
+            redelivery: RedeliveryPolicy::default().with_maximum_redeliveries(Some(1)),
             ..corriere_broker::BrokerConfig::default()
         };
         let fixture = Fixture::with_config(settings).await;

@@ -31,7 +31,7 @@ async fn huge_ttl_does_not_overflow() {
 #[tokio::test]
 async fn per_send_ttl_overrides_template_ttl() {
     let fixture = Fixture::start();
-    let short = SendOptions { time_to_live: Some(Duration::from_millis(500)), ..SendOptions::default() };
+    let short = SendOptions::default().with_time_to_live(Duration::from_millis(500));
     let template = fixture.builder().send_options(short.clone()).build().unwrap();
     template.convert_and_send("by the template").await.unwrap();
     template.send_builder().time_to_live(Duration::ZERO).convert_and_send("by the call").await.unwrap();

@@ -36,7 +36,7 @@ async fn browser_returns_matching_messages_without_consuming_them() {
 #[tokio::test]
 async fn execute_with_producer_uses_the_send_options_of_the_template() {
     let fixture = Fixture::start();
-    let options = SendOptions { priority: Priority::new(8).ok(), ..SendOptions::default() };
+    let options = SendOptions::default().with_priority(Priority::new(8).ok());
     let template = fixture.builder().transacted(true).send_options(options).build().unwrap();
     let sent = template.execute_with_producer("orders", |_, producer| async move {
         Ok(producer.send(&Message::text("a")).await?)

@@ -144,7 +144,7 @@ async fn resending_a_message_assigns_new_headers_without_modifying_the_original(
     assert_eq!(original, Message::text("mine"));
 
     let received = template.receive().await.unwrap().unwrap();
-    let options = SendOptions { time_to_live: Some(Duration::from_secs(1)), ..SendOptions::default() };
+    let options = SendOptions::default().with_time_to_live(Duration::from_secs(1));
     let second = template.send_builder().options(&options).send(&received).await.unwrap();
     assert_ne!(first, second);
     let resent = template.receive().await.unwrap().unwrap();

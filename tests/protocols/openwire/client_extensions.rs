@@ -25,7 +25,7 @@ pub(crate) async fn corriere_client(server: &Server) -> Peer {
 }
 
 fn release(dispatch: &MessageDispatch, delay: Option<Duration>) -> MessageAck {
-    let cause = Cause { kind: CauseKind::Failure, text: "no luck".into(), listener: Some("on_order".into()) };
+    let cause = Cause::failure("no luck").with_listener(Some("on_order".into()));
     MessageAck {
         poison_cause: Some(RedeliveryRequest { delay, cause }.to_throwable()),
         ..Peer::ack(AckType::Redelivered, dispatch, dispatch, None)
@@ -77,7 +77,7 @@ async fn consumer_can_set_its_own_prefetch_extension_and_redelivery_limit() {
     let orders = queue("orders");
     let mut peer = corriere_client(&server).await;
     peer.open_and_send(&orders, &["one", "two", "three", "four"]).await;
-    let redelivery = RedeliveryOverrides { maximum_redeliveries: Some(Some(0)), ..Default::default() };
+    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
     let extensions = ConsumerExtensions { extension: Some(1), redelivery, ..Default::default() };
     let info = peer.consumer_info((1, 1), &orders, 1);
     peer.request(ConsumerInfo { additional_predicate: Some(extensions.to_structure()), ..info.clone() })

@@ -152,7 +152,7 @@ impl Model {
                 CauseKind::Conversion if entry.conversion_failed => (true, Some(entry.failed_deliveries + 1)),
                 CauseKind::Conversion => (false, None),
                 CauseKind::Resource => (false, Some(1)),
-                CauseKind::Overtaken => unreachable!("the generated histories do not use this cause"),
+                _ => unreachable!("the generated histories do not use this cause"),
             };
             entry.conversion_failed |= cause.kind == CauseKind::Conversion;
             let not_before = failures.map(|failures| {

@@ -166,11 +166,9 @@ impl Model {
                 violation!("statistics of {destination} are not conserved: {actual:?}");
             }
             let queued = || self.entries.iter().filter(|entry| entry.queue_key.destination() == destination);
-            let expected = DestinationStats {
-                pending: queued().count() as u64,
-                in_flight: queued().filter(|entry| entry.holder.is_some()).count() as u64,
-                ..*expected
-            };
+            let mut expected = *expected;
+            expected.pending = queued().count() as u64;
+            expected.in_flight = queued().filter(|entry| entry.holder.is_some()).count() as u64;
             if self.batches.is_empty() && actual != expected {
                 violation!("statistics of {destination} are {actual:?}, expected {expected:?}");
             }

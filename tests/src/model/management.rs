@@ -58,7 +58,9 @@ impl Model {
             unreachable!("the histories contain only operations on the messages of a queue");
         };
         let matched = request.messages.len() as u64;
-        self.admin_requests.push((request_id, OperationCounts { matched, ..OperationCounts::default() }));
+        let mut counts = OperationCounts::default();
+        counts.matched = matched;
+        self.admin_requests.push((request_id, counts));
         self.requests.expect_eventually(NO_CONNECTION, request_id);
         // Removals must be written before the request completes.
         self.current_ack = Some(request_id);

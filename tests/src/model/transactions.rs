@@ -229,7 +229,7 @@ impl Model {
     /// Rolls back a transaction whose commit or prepare has failed.
     pub(super) fn fail_completion(&mut self, key: &TransactionKey) {
         if self.transaction_mut(key).is_some_and(|transaction| transaction.is_full) {
-            let cause = Cause { kind: CauseKind::Overtaken, ..Cause::failure("the broker is full") };
+            let cause = Cause::failure("the broker is full").with_kind(CauseKind::Overtaken);
             return self.roll_back(key, Some(&cause));
         }
         self.roll_back(key, None);

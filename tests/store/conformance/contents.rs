@@ -132,7 +132,7 @@ pub(crate) fn assert_contents(store: &Store) {
     assert_eq!(store.ids(orders()), in_each_round(&kept));
     assert_eq!(store.ids(audit()), in_each_round(&[43, 50, 52]));
     assert_eq!(store.ids(Recipient::Subscription(subscription(0))), in_each_round(&[42]));
-    assert_eq!(ordered.totals, LifetimeStats { enqueued: 96, acknowledged: 4, dead_lettered: 2 });
+    assert_eq!(ordered.totals, LifetimeStats::new(96, 4, 2));
     assert_eq!(recovered.last_id, StoredId(163));
 
     let state = |id| {

@@ -37,7 +37,7 @@ fn backlog_keeps_its_order_and_statistics_after_a_crash(backend: &Backend) {
     let recovered = store.recovered();
     let queue = &recovered.queues[0];
     assert_eq!((recovered.last_id, queue.last_sequence), (StoredId(2_100), 2_100));
-    assert_eq!(queue.totals, LifetimeStats { enqueued: 2_100, acknowledged: 2, dead_lettered: 0 });
+    assert_eq!(queue.totals, LifetimeStats::new(2_100, 2, 0));
     assert!(queue.messages.iter().map(|it| (it.stored.0, it.sequence)).eq((2..2_100).map(|id| (id, id))));
     assert_eq!(recovered.producers.last(), Some(&("ID:p0".into(), (5..=2_100).step_by(5).collect())));
     let removed = Err(StoreError::NotFound { stored: StoredId(1) });

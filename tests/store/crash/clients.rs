@@ -413,7 +413,8 @@ impl Harness {
             FailureKind::Conversion => CauseKind::Conversion,
             FailureKind::Resource => CauseKind::Resource,
         };
-        let cause = Cause { kind, text: "the handler failed".into(), listener: Some("on_order".into()) };
+        let cause =
+            Cause::failure("the handler failed").with_kind(kind).with_listener(Some("on_order".into()));
         let state = &mut self.clients.consumers[consumer];
         // The broker also requeues the prefetched messages.
         state.buffer.clear();

@@ -32,7 +32,7 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     // Advance past all redelivery delays and expirations.
     harness.advance(10_000)?;
     // Let two consumers per queue compete for the recovered message groups.
-    let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
+    let unlimited = RedeliveryPolicy::default().with_maximum_redeliveries(None);
     for target in [Target::A, Target::A, Target::B, Target::B] {
         harness.subscribe(0, &destination(target), None, 2, &unlimited)?;
     }
@@ -124,7 +124,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
         .collect();
     let connection = harness.connect()?;
     harness.open_session(connection, TransactionMode::NonTransacted)?;
-    let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
+    let unlimited = RedeliveryPolicy::default().with_maximum_redeliveries(None);
     let queues = harness.machine.destinations().into_iter().filter(|destination| !destination.is_topic());
     for queue in queues.collect::<Vec<_>>() {
         harness.subscribe(0, &queue, None, 7, &unlimited)?;

@@ -259,23 +259,19 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
         } => {
             let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
             let delay = Duration::from_millis(delay.into());
-            let policy = RedeliveryPolicy {
-                maximum_redeliveries: Some(maximum_redeliveries.into()),
-                initial_delay: delay,
-                delay,
-                non_blocking,
-                ..RedeliveryPolicy::default()
-            };
+            let policy = RedeliveryPolicy::default()
+                .with_maximum_redeliveries(Some(maximum_redeliveries.into()))
+                .with_initial_delay(delay)
+                .with_delay(delay)
+                .with_non_blocking(non_blocking);
             harness.subscribe(session, &destination(target), selector, prefetch.into(), &policy)
         }
         Action::SubscribeDurable { session, name, definition, prefetch, maximum_redeliveries } => {
             let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
-            let policy = RedeliveryPolicy {
-                maximum_redeliveries: Some(maximum_redeliveries.into()),
-                initial_delay: Duration::ZERO,
-                delay: Duration::ZERO,
-                ..RedeliveryPolicy::default()
-            };
+            let policy = RedeliveryPolicy::default()
+                .with_maximum_redeliveries(Some(maximum_redeliveries.into()))
+                .with_initial_delay(Duration::ZERO)
+                .with_delay(Duration::ZERO);
             let definition = definition.map(|(target, no_local, selector)| Definition {
                 topic: destination(target),
                 no_local,

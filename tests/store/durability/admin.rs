@@ -14,7 +14,10 @@ use crate::durability::support::{
 
 fn all_done(count: usize) -> OperationCounts {
     let count = count as u64;
-    OperationCounts { matched: count, done: count, ..OperationCounts::default() }
+    let mut counts = OperationCounts::default();
+    counts.matched = count;
+    counts.done = count;
+    counts
 }
 
 /// Sends `count` messages to the queue `q` and causes all of them to be dead-lettered.
@@ -22,7 +25,7 @@ async fn create_dead_letters(broker: &RunningBroker, count: usize) {
     broker.send(&queue("q"), 1..=count).await;
     let consumer = broker.consumer(Client, &queue("q")).await;
     for _ in 0..count {
-        let cause = Cause { kind: CauseKind::Failure, text: "E1".into(), listener: None };
+        let cause = Cause::failure("E1");
         or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
     }
     broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == count as u64).await;
@@ -112,7 +115,7 @@ async fn paged_out_dead_letters_can_be_retried_and_dead_lettered_again() {
     let dlq_properties =
         ["dlqDeliveryFailureCause", "dlqOriginalDestination"].map(|name| property(first.message(), name));
     assert_eq!((text(first.message()), first.delivery_count(), dlq_properties), ("m1", 1, [None, None]));
-    let cause = Cause { kind: CauseKind::Failure, text: "E2".into(), listener: None };
+    let cause = Cause::failure("E2");
     or_timeout(first.release(Release::DeadLetter { cause })).await.unwrap();
     or_timeout(consumer.close()).await.unwrap();
     assert_eq!(drained(&broker, "q").await, first_deliveries(300)[1..]);
@@ -129,7 +132,7 @@ async fn retrying_dead_letters_terminates_even_if_the_consumer_keeps_failing() {
     let consumer = broker.consumer(Client, &queue("q")).await;
     let failing = tokio::spawn(async move {
         for _ in 0..300 {
-            let cause = Cause { kind: CauseKind::Failure, text: "again".into(), listener: None };
+            let cause = Cause::failure("again");
             or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
         }
     });
@@ -179,7 +182,7 @@ async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
     env.config.memory_limit = 8 * 1024;
     let broker = env.start();
     let session = broker.session(Client).await;
-    let low = SendOptions { priority: Some(Priority::new(1).unwrap()), ..SendOptions::default() };
+    let low = SendOptions::default().with_priority(Priority::new(1).unwrap());
     session.send(&queue("q"), &Message::text("low"), &low).await.unwrap();
     session.close().await.unwrap();
     env.clock.advance(MINUTE);

@@ -10,7 +10,7 @@ use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_time
 
 async fn fail_until_dead_lettered(broker: &RunningBroker, cause: &str) {
     let consumer = broker.consumer(Auto, &queue("q")).await;
-    let cause = Cause { kind: CauseKind::Failure, text: cause.into(), listener: Some("on_order".into()) };
+    let cause = Cause::failure(cause).with_listener(Some("on_order".into()));
     for count in 1..=3 {
         let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
         assert_eq!(delivery.delivery_count(), count);
@@ -76,7 +76,7 @@ async fn expired_message_is_dead_lettered_once_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let mut env = TestEnv::simulated();
         let broker = env.start();
-        let options = SendOptions { time_to_live: Some(Duration::from_secs(1)), ..SendOptions::default() };
+        let options = SendOptions::default().with_time_to_live(Duration::from_secs(1));
         let session = broker.session(Auto).await;
         or_timeout(session.send(&queue("q"), &Message::text("m1"), &options)).await.unwrap();
         env.shutdown(broker, shutdown);

@@ -81,7 +81,7 @@ async fn publish(broker: &RunningBroker, queues: &[Destination], mode: DeliveryM
         broker.broker.create_destination(queue).await.unwrap();
     }
     let (session, topic) = (broker.session(Auto).await, Destination::topic("VirtualTopic.t").unwrap());
-    let options = SendOptions { delivery_mode: Some(mode), ..SendOptions::default() };
+    let options = SendOptions::default().with_delivery_mode(mode);
     let sent: Vec<_> =
         (0..=20).map(|it| Message::bytes(vec![it; if it < 20 { MIB } else { 6 * MIB }])).collect();
     for message in &sent {

@@ -37,11 +37,9 @@ async fn headers_properties_and_bodies_survive_restart() {
         let q = queue("q");
         let broker = env.start();
         let session = broker.session(Client).await;
-        let options = SendOptions {
-            priority: Some(Priority::new(4).unwrap()),
-            time_to_live: Some(Duration::from_secs(1_000)),
-            ..SendOptions::default()
-        };
+        let options = SendOptions::default()
+            .with_priority(Priority::new(4).unwrap())
+            .with_time_to_live(Duration::from_secs(1_000));
         for mut message in bodies() {
             message.set_property("yes", true).unwrap();
             message.set_property("byte", -1_i8).unwrap();

@@ -29,7 +29,7 @@ async fn fill(env: &TestEnv, broker: &RunningBroker, to: &Destination, round: us
     for producer in 0..PRODUCERS {
         let (session, to) = (broker.session(Auto).await, to.clone());
         producers.spawn(async move {
-            let options = SendOptions { timeout: Some(Duration::from_secs(2)), ..SendOptions::default() };
+            let options = SendOptions::default().with_timeout(Duration::from_secs(2));
             let mut confirmed = Vec::new();
             for number in 1.. {
                 let name = format!("r{round}p{producer}n{number}");

@@ -27,7 +27,7 @@ fn eight_kilobytes(name: &str) -> Message {
 
 /// Sends a message, advancing the clock while the send is blocked.
 async fn send(env: &TestEnv, session: &Session, to: &Destination, name: &str) -> Result<(), Error> {
-    let options = SendOptions { timeout: Some(Duration::from_secs(2)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(2));
     let message = eight_kilobytes(name);
     let send = session.send(to, &message, &options);
     or_timeout(env.with_clock_running(send)).await.map(drop)
@@ -209,7 +209,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     let session = broker.session(Transacted).await;
     let consumer = session.create_consumer(&from).await.unwrap();
     assert_eq!(text(next(&consumer).await.message()), "taken");
-    let options = SendOptions { timeout: Some(Duration::from_secs(2)), ..SendOptions::default() };
+    let options = SendOptions::default().with_timeout(Duration::from_secs(2));
     let sends: Vec<_> = (0..10)
         .map(|_| {
             let (session, to, options) = (session.clone(), to.clone(), options.clone());
@@ -305,7 +305,7 @@ async fn dead_letter_from_a_durable_subscription_can_be_retried_when_the_store_i
         let session = connection.create_session(Client).await.unwrap();
         let consumer = or_timeout(session.create_durable_consumer(&prices, "d")).await.unwrap();
         send_text(&broker.session(Auto).await, &prices, "m1").await;
-        let cause = Cause { kind: CauseKind::Failure, text: "E1".into(), listener: None };
+        let cause = Cause::failure("E1");
         or_timeout(next(&consumer).await.release(Release::DeadLetter { cause })).await.unwrap();
         or_timeout(connection.close()).await.unwrap();
         broker.wait_for_stats(&queue("DLQ.topic.prices"), |counts| counts.pending == 1).await;

@@ -97,7 +97,7 @@ async fn expired_large_message_is_dead_lettered_intact() {
     for size in [1, 10_000_000] {
         let mut env = on_disk();
         let broker = env.start();
-        let options = SendOptions { time_to_live: Some(Duration::from_secs(1)), ..SendOptions::default() };
+        let options = SendOptions::default().with_time_to_live(Duration::from_secs(1));
         send(&broker.session(Auto).await, &body(size), &options).await;
         let broker = env.restart(broker, Shutdown::Stop);
         env.clock.advance(Duration::from_secs(2));

@@ -31,7 +31,7 @@ fn topic(name: &str) -> Destination {
 }
 
 fn mode(delivery_mode: DeliveryMode) -> SendOptions {
-    SendOptions { delivery_mode: Some(delivery_mode), ..SendOptions::default() }
+    SendOptions::default().with_delivery_mode(delivery_mode)
 }
 
 fn body(number: u32) -> String {
@@ -60,8 +60,8 @@ async fn large_transaction_reaches_every_kind_of_topic_subscriber() {
         let (env, _directory) = env_with_temporary_storage();
         let (broker, prices) = (env.start(), topic("prices.eu"));
         let (publisher, session) = (broker.session(Transacted).await, broker.session(Auto).await);
-        let odd = ConsumerOptions { selector: Selector::parse("parity = 1").ok(), ..Default::default() };
-        let no_local = ConsumerOptions { no_local: true, ..Default::default() };
+        let odd = ConsumerOptions::default().with_selector(Selector::parse("parity = 1").ok());
+        let no_local = ConsumerOptions::default().with_no_local(true);
         let unfiltered = [
             session.create_consumer(&prices).await,
             session.create_consumer_with(&prices, &no_local).await,
@@ -134,7 +134,7 @@ async fn large_transaction_reaches_the_scheduler_and_last_value_destinations() {
         let (broker, delay) = (env.start(), Duration::from_secs(1));
         let (sender, session) = (broker.session(Transacted).await, broker.session(Auto).await);
         let subscriber = session.create_consumer(&topic("latest")).await.unwrap();
-        let delayed = SendOptions { delivery_delay: Some(delay), ..mode(delivery_mode) };
+        let delayed = mode(delivery_mode).with_delivery_delay(delay);
         send_all(&broker, &sender, &queue("later"), &delayed).await;
         send_all(&broker, &sender, &queue("latest"), &mode(delivery_mode)).await;
         send_all(&broker, &sender, &topic("latest"), &mode(delivery_mode)).await;

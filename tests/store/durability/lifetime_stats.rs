@@ -8,7 +8,7 @@ use corriere_store::LifetimeStats;
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text};
 
 fn totals(broker: &RunningBroker, destination: &Destination) -> (u64, u64, u64) {
-    let LifetimeStats { enqueued, acknowledged, dead_lettered } =
+    let LifetimeStats { enqueued, acknowledged, dead_lettered, .. } =
         broker.broker.totals(destination).unwrap_or_default();
     (enqueued, acknowledged, dead_lettered)
 }
@@ -20,10 +20,7 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
     for _ in 0..5 {
         send_text(&sender, q, "m").await;
     }
-    let options = SendOptions {
-        delivery_mode: Some(corriere_core::DeliveryMode::NonPersistent),
-        ..SendOptions::default()
-    };
+    let options = SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
     or_timeout(sender.send(&queue("other"), &Message::text("not kept"), &options)).await.unwrap();
     let session = broker.session(Transacted).await;
     for _ in 0..2 {

@@ -36,8 +36,7 @@ async fn priority_order_is_preserved_across_restarts() {
         let mut expected = Vec::new();
         for number in 0..60 {
             let priority = u8::try_from(priority_of(number)).unwrap();
-            let options =
-                SendOptions { priority: Some(Priority::new(priority).unwrap()), ..SendOptions::default() };
+            let options = SendOptions::default().with_priority(Priority::new(priority).unwrap());
             or_timeout(session.send(&q, &Message::text(format!("m{number}")), &options)).await.unwrap();
             expected.push(number);
         }
@@ -109,10 +108,8 @@ async fn restart_drops_only_non_persistent_messages() {
     let q = queue("q");
     let broker = env.start();
     let session = broker.session(Auto).await;
-    let non_persistent = SendOptions {
-        delivery_mode: Some(corriere_core::DeliveryMode::NonPersistent),
-        ..SendOptions::default()
-    };
+    let non_persistent =
+        SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
     for number in 1..=4 {
         send_text(&session, &q, &format!("m{number}")).await;
         or_timeout(session.send(&q, &Message::text("not kept"), &non_persistent)).await.unwrap();

@@ -27,11 +27,9 @@ async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
     for n in 0..COUNT {
         let mut message = Message::text("x".repeat(500));
         message.set_property("n", n).unwrap();
-        let options = SendOptions {
-            priority: Priority::new(priority(n)).ok(),
-            time_to_live: (n % 3 == 0).then_some(TIME_TO_LIVE),
-            ..SendOptions::default()
-        };
+        let options = SendOptions::default()
+            .with_priority(Priority::new(priority(n)).ok())
+            .with_time_to_live((n % 3 == 0).then_some(TIME_TO_LIVE));
         or_timeout(session.send(&queue("q"), &message, &options)).await.unwrap();
         if n % 100 == 99 {
             or_timeout(session.commit()).await.unwrap();

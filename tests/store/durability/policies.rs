@@ -72,8 +72,7 @@ async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
     env.config.policies =
         vec![dead_letter_to("payments", "audit.review"), dead_letter_to("audit.>", "audit.archive")];
     let broker = env.start();
-    let (session, options) =
-        (broker.session(Auto).await, SendOptions { time_to_live: Some(MINUTE), ..SendOptions::default() });
+    let (session, options) = (broker.session(Auto).await, SendOptions::default().with_time_to_live(MINUTE));
     for name in ["orders", "payments", "retried"] {
         session.send(&queue(name), &Message::text(name), &options).await.unwrap();
     }

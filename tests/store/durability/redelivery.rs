@@ -93,7 +93,7 @@ async fn conversion_failures_count_toward_the_redelivery_limit_across_restarts()
             let consumer = broker.consumer(Auto, &q).await;
             let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
             assert_eq!(delivery.delivery_count(), count, "{shutdown:?}");
-            let cause = Cause { kind: CauseKind::Conversion, text: "no number".into(), listener: None };
+            let cause = Cause::failure("no number").with_kind(CauseKind::Conversion);
             or_timeout(delivery.release(Release::Redeliver { delay: None, cause })).await.unwrap();
             broker = env.restart(broker, shutdown);
         }

@@ -160,11 +160,7 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
     let in_memory = RunningBroker(TestBroker::crashable(config, Arc::new(MemoryStore), env.clock.clone()));
     for broker in [in_memory, env.start()] {
         let (session, message) = (broker.session(Auto).await, Message::text("x".repeat(10_000)));
-        let options = SendOptions {
-            delivery_delay: Some(SECOND),
-            timeout: Some(Duration::ZERO),
-            ..SendOptions::default()
-        };
+        let options = SendOptions::default().with_delivery_delay(SECOND).with_timeout(Duration::ZERO);
         let mut count = 0;
         let error = loop {
             if let Err(error) = session.send(&q, &message, &options).await {

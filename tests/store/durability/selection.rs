@@ -37,7 +37,8 @@ async fn durable_subscription_keeps_its_selector_after_a_restart() {
             ConnectionFactory::from_url(&format!("vm://{}?jms.clientID=c", broker.broker.name())).unwrap();
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
-        let options = ConsumerOptions { selector: "JMSXGroupID = 'a'".parse().ok(), ..Default::default() };
+        let options = ConsumerOptions::default()
+            .with_selector(corriere_core::Selector::parse("JMSXGroupID = 'a'").unwrap());
         let session = connection.create_session(Auto).await.unwrap();
         session.create_durable_consumer_with(&topic, "s", &options).await.unwrap()
     };

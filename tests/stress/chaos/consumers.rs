@@ -97,7 +97,7 @@ impl Consumer {
     /// Opens a consumer for each queue in the plan.
     async fn open_consumers(&self, session: &Session) -> Result<Vec<ActiveConsumer>, Error> {
         let mut consumers = Vec::new();
-        let options = ConsumerOptions { prefetch: Some(self.plan.prefetch), ..ConsumerOptions::default() };
+        let options = ConsumerOptions::default().with_prefetch(self.plan.prefetch);
         for queue in self.plan.queues.iter().copied() {
             let consumer = match self.chaos.source(queue) {
                 (topic, Some(name)) => {

@@ -116,7 +116,7 @@ impl Sender<'_> {
         let size = if random.one_in(40) { 16 << 10 } else { random.between(0, 300) as usize };
         let message = Message::text(format!("{} {} {}", name.producer, name.number, "x".repeat(size)));
         let mode = if spec.is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
-        let options = SendOptions { delivery_mode: Some(mode), ..SendOptions::default() };
+        let options = SendOptions::default().with_delivery_mode(mode);
         let outcome = session.send(chaos.destination(spec.to), &message, &options).await.map(drop);
         if spec.transaction.is_none() {
             chaos.oracle.record_send_result(name, outcome.as_ref().copied());

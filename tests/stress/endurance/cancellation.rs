@@ -162,7 +162,7 @@ impl Actor {
     }
 
     fn options(&mut self) -> SendOptions {
-        SendOptions { timeout: Some(Duration::from_millis(self.random.below(30))), ..SendOptions::default() }
+        SendOptions::default().with_timeout(Duration::from_millis(self.random.below(30)))
     }
 
     /// Returns whether all messages have been sent and settled.

@@ -67,7 +67,7 @@ async fn produce(number: u64, connection: Connection, q: Destination) {
         connection.create_session(if number.is_multiple_of(3) { Transacted } else { Auto }).await.unwrap();
     let delivery_mode =
         if number.is_multiple_of(4) { DeliveryMode::NonPersistent } else { DeliveryMode::Persistent };
-    let options = SendOptions { delivery_mode: Some(delivery_mode), ..SendOptions::default() };
+    let options = SendOptions::default().with_delivery_mode(delivery_mode);
     let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
     for message in 1..=MESSAGES {
         producer.send(&Message::text(format!("{number} {message}"))).await.unwrap();

@@ -176,17 +176,11 @@ mod tests {
     fn forwarded_messages_are_forwarded_again_only_after_the_replay_delay() {
         let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
-        let opened = Advisory::ConsumerOpened(ConsumerDetails {
-            id: "ID:client:1:1".into(),
-            connection_id: "ID:client".into(),
-            destination: Destination::queue("work").unwrap(),
-            selector: None,
-            client_id: None,
-            subscription_name: None,
-            priority: 0,
-            is_browser: false,
-            is_network: false,
-        });
+        let opened = Advisory::ConsumerOpened(ConsumerDetails::new(
+            "ID:client:1:1".into(),
+            "ID:client".into(),
+            Destination::queue("work").unwrap(),
+        ));
         let (mut source, mut target, start) = (Consumers::default(), Consumers::default(), Instant::now());
         target.apply(opened.clone(), start);
         source.apply(opened, start);

@@ -285,17 +285,10 @@ mod tests {
         let topic = Destination::topic("prices").unwrap();
         let mut demand = DurableDemand::new(&settings, &[]);
         demand.on_list_requested();
-        assert!(demand.apply(&Advisory::ConsumerOpened(ConsumerDetails {
-            id: "ID:client:1:1".into(),
-            connection_id: "ID:client".into(),
-            destination: topic.clone(),
-            selector: None,
-            client_id: Some("billing".into()),
-            subscription_name: Some("audit".into()),
-            priority: 0,
-            is_browser: false,
-            is_network: false,
-        })));
+        let mut details = ConsumerDetails::new("ID:client:1:1".into(), "ID:client".into(), topic.clone());
+        details.client_id = Some("billing".into());
+        details.subscription_name = Some("audit".into());
+        assert!(demand.apply(&Advisory::ConsumerOpened(details)));
         demand.on_listed(&[]);
         // This request fails.
         demand.on_list_requested();

@@ -168,10 +168,7 @@ impl Endpoint {
             no_local: false,
             kind,
             // A failed link is not the message's fault, so it must never cause a dead letter.
-            redelivery: Some(RedeliveryOverrides {
-                maximum_redeliveries: Some(None),
-                ..RedeliveryOverrides::default()
-            }),
+            redelivery: Some(RedeliveryOverrides::default().with_maximum_redeliveries(None)),
         }))))
     }
 

@@ -469,7 +469,7 @@ async fn offline_durable_subscribers_receive_what_is_published_while_the_link_is
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let (topic, wildcard) = (Destination::topic("prices.tea").unwrap(), "news.>");
     let options =
-        ConsumerOptions { selector: Some("JMSPriority = 4".parse().unwrap()), ..Default::default() };
+        ConsumerOptions::default().with_selector(corriere_core::Selector::parse("JMSPriority = 4").unwrap());
     b.session
         .create_shared_durable_consumer_with(&topic, "shared", &options)
         .await

@@ -74,10 +74,7 @@ impl Consumer {
             kind: SubscriptionKind::Unnamed,
             is_retroactive: destination.consumer_retroactive(),
             // A released message must be available to any later request.
-            redelivery: Some(RedeliveryOverrides {
-                non_blocking: Some(true),
-                ..RedeliveryOverrides::default()
-            }),
+            redelivery: Some(RedeliveryOverrides::default().with_non_blocking(true)),
             destination,
         };
         upstream.submit(Command::OpenSubscription(Box::new(subscribe))).await?;

@@ -118,7 +118,7 @@ impl RedeliveryRequest {
             number => Some(Duration::from_millis(number.parse().ok()?)),
         };
         let listener = Some(listener).filter(|listener| !listener.is_empty()).map(Arc::from);
-        Some(Self { delay, cause: Cause { kind: *kind, text: text.into(), listener } })
+        Some(Self { delay, cause: Cause::failure(text).with_kind(*kind).with_listener(listener) })
     }
 }
 
@@ -358,7 +358,7 @@ mod tests {
         for (kind, delay) in kinds.into_iter().zip([None, Some(Duration::ZERO), Some(Duration::from_secs(5))])
         {
             for (text, listener) in [("", None), ("two\nlines\n", Some("on_order")), ("é\0", Some("名"))] {
-                let cause = Cause { kind, text: text.into(), listener: listener.map(Arc::from) };
+                let cause = Cause::failure(text).with_kind(kind).with_listener(listener.map(Arc::from));
                 let sent = RedeliveryRequest { delay, cause };
                 assert_eq!(RedeliveryRequest::from_throwable(Some(&sent.to_throwable())), sent);
             }
@@ -409,12 +409,8 @@ mod tests {
 
     #[test]
     fn consumer_extensions_round_trip() {
-        let policy = RedeliveryPolicy {
-            backoff_multiplier: Some(1.5),
-            jitter_percent: 30,
-            ..RedeliveryPolicy::default()
-        };
-        let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
+        let policy = RedeliveryPolicy::default().with_backoff_multiplier(Some(1.5)).with_jitter_percent(30);
+        let unlimited = RedeliveryPolicy::default().with_maximum_redeliveries(None);
         for extensions in [
             ConsumerExtensions::default(),
             ConsumerExtensions {

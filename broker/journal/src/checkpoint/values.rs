@@ -167,8 +167,7 @@ pub(super) fn subscription(bytes: &[u8]) -> Result<(Owner, QueueState), DecodeEr
 }
 
 fn read_stats(fields: &mut FieldReader<'_>) -> Result<QueueState, DecodeError> {
-    let totals =
-        LifetimeStats { enqueued: fields.u64()?, acknowledged: fields.u64()?, dead_lettered: fields.u64()? };
+    let totals = LifetimeStats::new(fields.u64()?, fields.u64()?, fields.u64()?);
     Ok(QueueState { totals, last_sequence: fields.u64()?, offline_since: None })
 }
 

@@ -181,7 +181,7 @@ impl MessageStore for JournalStore {
     fn disk_usage(&self) -> Option<DiskUsage> {
         let options = &self.core.options;
         let used = self.core.segments.used_bytes();
-        Some(DiskUsage { directory: options.directory.clone(), used, limit: options.store_limit })
+        Some(DiskUsage::new(options.directory.clone(), used, options.store_limit))
     }
 
     fn report_reserve(&self) {

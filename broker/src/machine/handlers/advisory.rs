@@ -198,10 +198,9 @@ fn connection_notice(status: ConnectionStatus, is_open: bool) -> Option<Notice> 
     if !is_open {
         return Notice::connection(Advisory::ConnectionClosed { id });
     }
-    Notice::connection(Advisory::ConnectionOpened(ConnectionDetails {
-        id,
-        client_id: status.client_id,
-        address: status.peer.as_ref().map(|peer| format!("tcp://{}", peer.address).into()),
-        user: status.peer.and_then(|peer| peer.verified_user),
-    }))
+    let mut details = ConnectionDetails::new(id);
+    details.client_id = status.client_id;
+    details.address = status.peer.as_ref().map(|peer| format!("tcp://{}", peer.address).into());
+    details.user = status.peer.and_then(|peer| peer.verified_user);
+    Notice::connection(Advisory::ConnectionOpened(details))
 }

@@ -310,7 +310,7 @@ impl Machine {
                 self.context.budget().charge_admission(VISIT_COST * self.cache.target_count());
                 let holders =
                     self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(|(target, bytes)| {
-                        Some(MemoryHolder { destination: self.destinations.name(target)?.to_string(), bytes })
+                        Some(MemoryHolder::new(self.destinations.name(target)?.to_string(), bytes))
                     });
                 let (limit, holders) = (self.cache.limit(), holders.collect());
                 ProviderError::MemoryFull { message_id, destination, waited, limit, holders }

@@ -262,13 +262,13 @@ impl Entry {
     /// resource, and the first failure to convert the message for a listener.
     pub(crate) fn record_failure(&mut self, failure: &Failure<'_>, now: Timestamp) -> bool {
         let is_counted = match failure.cause.kind {
-            CauseKind::Failure => true,
             CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
             CauseKind::Resource => false,
             CauseKind::Overtaken => {
                 self.flag_redelivered();
                 false
             }
+            _ => true,
         };
         if is_counted {
             self.count_failure();

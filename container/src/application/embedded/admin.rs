@@ -145,14 +145,14 @@ fn describe(container: &ListenerContainer) -> ListenerInfo {
         ContainerState::Stopping => "stopping",
         ContainerState::Stopped => "stopped",
     };
-    ListenerInfo {
-        id: container.listener().id.to_owned(),
-        destination: container.settings().destination.to_string(),
-        state: state.to_owned(),
-        workers: status.workers,
-        busy: status.busy,
-        handled: status.handled,
-        failed: status.failed,
-        problem: status.problem(),
-    }
+    let mut info = ListenerInfo::default();
+    info.id = container.listener().id.to_owned();
+    info.destination = container.settings().destination.to_string();
+    info.state = state.to_owned();
+    info.workers = status.workers;
+    info.busy = status.busy;
+    info.handled = status.handled;
+    info.failed = status.failed;
+    info.problem = status.problem();
+    info
 }

@@ -70,11 +70,13 @@ impl ConverterSettings {
             );
         }
         let has_type_ids = table.settings.keys().any(|key| key != "converters");
-        let type_ids = has_type_ids.then(|| TypeIds {
-            property: keys.type_id_property.unwrap_or_else(|| Properties::TYPE_NAME.to_owned()),
-            mappings: keys.type_id_mappings.unwrap_or_default(),
-            fallback: keys.fallback_type_id,
-            allowed: keys.allowed_type_ids,
+        let type_ids = has_type_ids.then(|| {
+            let mut ids = TypeIds::default();
+            ids.property = keys.type_id_property.unwrap_or_else(|| Properties::TYPE_NAME.to_owned());
+            ids.mappings = keys.type_id_mappings.unwrap_or_default();
+            ids.fallback = keys.fallback_type_id;
+            ids.allowed = keys.allowed_type_ids;
+            ids
         });
         let names = keys.converters.into_iter().flatten();
         let delegates = names.map(|value| Setting { value, location: location("converters") }).collect();

@@ -212,13 +212,13 @@ impl Planner<'_> {
         let reply_queue = table.reply_destination.as_ref().map(|name| {
             self.check_destination(&name.location, self.configuration.destinations.queue(&name.value))
         });
-        let mut builder = self.template_builder(factory?.factory).send_options(SendOptions {
-            delivery_mode: table.delivery_mode,
-            priority: table.priority,
-            time_to_live: table.time_to_live,
-            delivery_delay: table.delivery_delay,
-            ..SendOptions::default()
-        });
+        let mut builder = self.template_builder(factory?.factory).send_options(
+            SendOptions::default()
+                .with_delivery_mode(table.delivery_mode)
+                .with_priority(table.priority)
+                .with_time_to_live(table.time_to_live)
+                .with_delivery_delay(table.delivery_delay),
+        );
         if let Some(destination) = destination {
             builder = builder.default_destination(destination?);
         }

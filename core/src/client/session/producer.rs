@@ -13,6 +13,7 @@ use crate::id::{MessageId, ProducerId};
 use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
 use crate::provider::{Command, ProviderError};
 use crate::schedule::long;
+use crate::setters::setters;
 use crate::time::Timestamp;
 
 /// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
@@ -34,7 +35,19 @@ pub struct Producer {
 }
 
 /// Quality-of-service options for a send. A field that is `None` falls back to the producer's options.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use corriere::core::{DeliveryMode, SendOptions};
+///
+/// let options = SendOptions::default()
+///     .with_delivery_mode(DeliveryMode::NonPersistent)
+///     .with_time_to_live(Duration::from_secs(60));
+/// assert_eq!(options.priority, None);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct SendOptions {
     /// Whether the message survives a broker restart. Default: persistent.
     pub delivery_mode: Option<DeliveryMode>,
@@ -54,6 +67,15 @@ pub struct SendOptions {
 }
 
 impl SendOptions {
+    setters! {
+        with_delivery_mode(delivery_mode: impl Into<Option<DeliveryMode>>);
+        with_priority(priority: impl Into<Option<Priority>>);
+        with_time_to_live(time_to_live: impl Into<Option<Duration>>);
+        with_delivery_delay(delivery_delay: impl Into<Option<Duration>>);
+        with_timeout(timeout: impl Into<Option<Duration>>);
+        with_synchronous(synchronous: impl Into<Option<bool>>);
+    }
+
     /// Returns these options with unset fields taken from `defaults`.
     #[must_use]
     pub fn or(&self, defaults: &Self) -> Self {

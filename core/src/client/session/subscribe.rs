@@ -15,6 +15,7 @@ use crate::id::SubscriptionId;
 use crate::provider::{Capability, Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
+use crate::setters::setters;
 use crate::text::sanitize;
 
 /// The lower bound for adaptive prefetch when the client, rather than the broker, performs non-blocking
@@ -25,7 +26,16 @@ use crate::text::sanitize;
 const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 
 /// Options for creating a [`Consumer`].
+///
+/// ```
+/// use corriere::core::{ConsumerOptions, RedeliveryOverrides};
+///
+/// let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
+/// let options = ConsumerOptions::default().with_prefetch(10).with_redelivery(unlimited);
+/// assert_eq!(options.prefetch, Some(10));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct ConsumerOptions {
     /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
     /// `None` selects the default described at [`Session::create_consumer`].
@@ -42,6 +52,16 @@ pub struct ConsumerOptions {
     pub selector: Option<Selector>,
     /// Overrides for the redelivery policy. They take precedence over the options of the connection URL.
     pub redelivery: Option<RedeliveryOverrides>,
+}
+
+impl ConsumerOptions {
+    setters! {
+        with_prefetch(prefetch: impl Into<Option<u32>>);
+        with_adaptive_prefetch(adaptive_prefetch: bool);
+        with_no_local(no_local: bool);
+        with_selector(selector: impl Into<Option<Selector>>);
+        with_redelivery(redelivery: impl Into<Option<RedeliveryOverrides>>);
+    }
 }
 
 impl Session {

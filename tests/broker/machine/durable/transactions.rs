@@ -70,7 +70,7 @@ fn recovered() -> Recovered {
         ids: vec![None],
         acknowledged: vec![StoredId(1)],
     };
-    let totals = LifetimeStats { enqueued: 5, acknowledged: 3, dead_lettered: 0 };
+    let totals = LifetimeStats::new(5, 3, 0);
     let messages = vec![row(1), row(2)];
     let subscription = RecoveredSubscription {
         subscription,

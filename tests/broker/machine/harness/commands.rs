@@ -27,7 +27,7 @@ pub(crate) fn failed() -> AckKind {
 }
 
 pub(crate) fn poison() -> AckKind {
-    AckKind::Poison { cause: Cause { listener: Some("on_order".into()), ..Cause::failure("E1") } }
+    AckKind::Poison { cause: Cause::failure("E1").with_listener(Some("on_order".into())) }
 }
 
 impl Harness {

@@ -94,7 +94,7 @@ pub(crate) struct Harness {
 
 /// Returns the redelivery policy that most tests use: at most three deliveries, one second apart.
 pub(crate) fn policy() -> RedeliveryPolicy {
-    RedeliveryPolicy { maximum_redeliveries: Some(2), ..RedeliveryPolicy::default() }
+    RedeliveryPolicy::default().with_maximum_redeliveries(Some(2))
 }
 
 impl Harness {

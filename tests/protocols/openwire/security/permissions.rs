@@ -77,7 +77,7 @@ async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     let admin_session = admin.create_session(AcknowledgeMode::Auto).await.unwrap();
     let admin_consumer = admin_session.create_consumer(&dead_letters).await.unwrap();
     let session = guest.create_session(AcknowledgeMode::Transacted).await.unwrap();
-    let expiring = SendOptions { time_to_live: Some(Duration::from_millis(50)), ..SendOptions::default() };
+    let expiring = SendOptions::default().with_time_to_live(Duration::from_millis(50));
     session.send(&source, &Message::text("expired"), &expiring).await.unwrap();
     send_text(&session, &source, "failed").await;
     session.commit().await.unwrap();

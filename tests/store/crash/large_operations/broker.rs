@@ -40,12 +40,10 @@ fn config() -> BrokerConfig {
         index_cache_size: 2_048,
         // The machine only asks whether there is a directory.
         temp_directory: Some("unused".into()),
-        redelivery: RedeliveryPolicy {
-            maximum_redeliveries: None,
-            initial_delay: Duration::ZERO,
-            delay: Duration::ZERO,
-            ..RedeliveryPolicy::default()
-        },
+        redelivery: RedeliveryPolicy::default()
+            .with_maximum_redeliveries(None)
+            .with_initial_delay(Duration::ZERO)
+            .with_delay(Duration::ZERO),
         ..BrokerConfig::default()
     }
 }

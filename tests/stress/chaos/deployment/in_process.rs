@@ -59,12 +59,10 @@ impl InProcess {
 
 impl Instance {
     async fn start(files: SimFileSystem, address: &BrokerAddress) -> Self {
-        let redelivery = RedeliveryPolicy {
-            maximum_redeliveries: None,
-            initial_delay: Duration::from_millis(5),
-            delay: Duration::from_millis(5),
-            ..RedeliveryPolicy::default()
-        };
+        let redelivery = RedeliveryPolicy::default()
+            .with_maximum_redeliveries(None)
+            .with_initial_delay(Duration::from_millis(5))
+            .with_delay(Duration::from_millis(5));
         let config = BrokerConfig { memory_limit: 1 << 20, redelivery, ..BrokerConfig::default() };
         let mut options = JournalOptions::new("/chaos");
         options.max_file_length = 1 << 20;

@@ -67,7 +67,7 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
         assert_eq!(stored_ids(recovered), [7, 1, 3, 6, 8]);
         assert_eq!(recovered.queues[0].destination, queue("DLQ.orders"));
         assert_eq!(recovered.queues[0].totals, LifetimeStats::default());
-        let totals = LifetimeStats { enqueued: 7, acknowledged: 2, dead_lettered: 1 };
+        let totals = LifetimeStats::new(7, 2, 1);
         assert_eq!(recovered.queues[1].totals, totals);
         let third = RecoveredMessage {
             stored: StoredId(3),

@@ -36,11 +36,8 @@ fn transaction_spanning_segments_is_atomic() {
                 let expected = if commit { (2..=60).collect() } else { vec![1] };
                 assert_eq!(stored_ids(&recovered), expected);
                 assert_eq!(recovered.last_id, StoredId(60));
-                let expected = if commit {
-                    LifetimeStats { enqueued: 60, acknowledged: 1, dead_lettered: 0 }
-                } else {
-                    LifetimeStats { enqueued: 1, ..LifetimeStats::default() }
-                };
+                let expected =
+                    if commit { LifetimeStats::new(60, 1, 0) } else { LifetimeStats::new(1, 0, 0) };
                 assert_eq!(recovered.queues[0].totals, expected);
                 store = store.crash(mode);
             }

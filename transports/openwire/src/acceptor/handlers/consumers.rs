@@ -421,13 +421,11 @@ fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
 /// that is already in a DLQ, the broker requeues the message and dispatches it again.
 fn client_side_redelivery() -> RedeliveryOverrides {
     let delay = Duration::from_secs(1);
-    RedeliveryOverrides {
-        maximum_redeliveries: Some(None),
-        initial_delay: Some(delay),
-        delay: Some(delay),
-        backoff_multiplier: Some(None),
-        ..RedeliveryOverrides::default()
-    }
+    RedeliveryOverrides::default()
+        .with_maximum_redeliveries(None)
+        .with_initial_delay(delay)
+        .with_delay(delay)
+        .with_backoff_multiplier(None)
 }
 
 #[cfg(test)]

@@ -32,8 +32,7 @@ fn new_subscription(flow: Flow, redelivery: Redelivery) -> Subscription {
 }
 
 fn windowed(prefetch: u32, extension: Option<u32>) -> Subscription {
-    let policy =
-        RedeliveryPolicy { initial_delay: Duration::ZERO, delay: Duration::ZERO, ..Default::default() };
+    let policy = RedeliveryPolicy::default().with_initial_delay(Duration::ZERO).with_delay(Duration::ZERO);
     new_subscription(Flow::Window { prefetch, extension }, Redelivery::Client(policy))
 }
 
@@ -99,11 +98,8 @@ fn released_messages_are_redelivered_in_their_original_order() {
 
 #[test]
 fn message_over_the_redelivery_limit_is_not_delivered_again() {
-    let policy = RedeliveryPolicy {
-        maximum_redeliveries: Some(1),
-        initial_delay: Duration::ZERO,
-        ..RedeliveryPolicy::default()
-    };
+    let policy =
+        RedeliveryPolicy::default().with_maximum_redeliveries(Some(1)).with_initial_delay(Duration::ZERO);
     let mut subscription =
         new_subscription(Flow::Window { prefetch: 5, extension: None }, Redelivery::Client(policy));
     arrive(&mut subscription, 1..=2);

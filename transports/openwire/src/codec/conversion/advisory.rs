@@ -40,12 +40,13 @@ pub(super) fn read(message: &wire::Message, properties: &Properties) -> Option<A
                 destination: to_core(info.destination.as_ref())?,
             }
         }
-        (_, Some(Structure::ConnectionInfo(info))) => Advisory::ConnectionOpened(ConnectionDetails {
-            id: Arc::clone(&info.connection_id.value),
-            client_id: info.client_id.clone(),
-            user: info.user_name.clone(),
-            address: info.client_ip.clone(),
-        }),
+        (_, Some(Structure::ConnectionInfo(info))) => {
+            let mut details = ConnectionDetails::new(Arc::clone(&info.connection_id.value));
+            details.client_id = info.client_id.clone();
+            details.user = info.user_name.clone();
+            details.address = info.client_ip.clone();
+            Advisory::ConnectionOpened(details)
+        }
         (_, Some(Structure::DestinationInfo(info))) => match info.operation_type {
             DestinationOperation::Add => Advisory::DestinationCreated(to_core(info.destination.as_ref())?),
             DestinationOperation::Remove => Advisory::DestinationDeleted(to_core(info.destination.as_ref())?),
@@ -61,17 +62,18 @@ pub(super) fn read(message: &wire::Message, properties: &Properties) -> Option<A
 }
 
 fn read_consumer(info: &wire::ConsumerInfo) -> Option<ConsumerDetails> {
-    Some(ConsumerDetails {
-        id: info.consumer_id.to_string().into(),
-        connection_id: Arc::clone(&info.consumer_id.connection_id),
-        destination: info.destination.as_ref()?.to_core().ok()?,
-        selector: info.selector.clone().filter(|selector| !selector.is_empty()),
-        client_id: info.client_id.clone(),
-        subscription_name: info.subscription_name.clone().filter(|name| !name.is_empty()),
-        priority: info.priority,
-        is_browser: info.browser,
-        is_network: info.network_subscription,
-    })
+    let mut details = ConsumerDetails::new(
+        info.consumer_id.to_string().into(),
+        Arc::clone(&info.consumer_id.connection_id),
+        info.destination.as_ref()?.to_core().ok()?,
+    );
+    details.selector = info.selector.clone().filter(|selector| !selector.is_empty());
+    details.client_id = info.client_id.clone();
+    details.subscription_name = info.subscription_name.clone().filter(|name| !name.is_empty());
+    details.priority = info.priority;
+    details.is_browser = info.browser;
+    details.is_network = info.network_subscription;
+    Some(details)
 }
 
 /// Converts `advisory` to the structure that Java applications read with
