@@ -3,13 +3,15 @@
 //! ```
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! let builder = Application::builder().set("broker.memory_limit", "64MiB");
-//! # let builder = builder.listeners([]);
-//! println!("{}", builder.check()?);
-//! let app = builder.start().await?;
-//! app.stop().await;
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder().set("broker.memory_limit", "64MiB");
+//!     # let builder = builder.listeners([]);
+//!     println!("{}", builder.check()?);
+//!     let app = builder.start().await?;
+//!     app.stop().await;
+//!     Ok(())
+//! }
 //! ```
 
 pub use corriere_container::application::{

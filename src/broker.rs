@@ -4,13 +4,17 @@
 //! use corriere::broker::all;
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! # let app = Application::builder().listeners([]).start().await?;
-//! app.template()?.convert_and_send_to("orders", &7).await?;
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder();
+//!     # let builder = builder.listeners([]);
+//!     let app = builder.start().await?;
+//!     app.template()?.convert_and_send_to("orders", &7).await?;
 //!
-//! let orders = app.broker()?.queue("orders")?;
-//! assert_eq!(orders.purge(all).await?.done, 1);
-//! # Ok(()) }
+//!     let orders = app.broker()?.queue("orders")?;
+//!     assert_eq!(orders.purge(all).await?.done, 1);
+//!     Ok(())
+//! }
 //! ```
 
 pub use corriere_broker::{

@@ -4,12 +4,14 @@
 //! use corriere::config::Document;
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! let document = Document::from_text("built-in", r#"broker.memory_limit = "64MiB""#)?;
-//! let builder = Application::from_document(document);
-//! # let builder = builder.listeners([]);
-//! builder.start().await?.stop().await;
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let document = Document::from_text("built-in", r#"broker.memory_limit = "64MiB""#)?;
+//!     let builder = Application::from_document(document);
+//!     # let builder = builder.listeners([]);
+//!     builder.start().await?.stop().await;
+//!     Ok(())
+//! }
 //! ```
 
 pub use corriere_container::config::{

@@ -4,22 +4,26 @@
 //! use corriere::core::{AcknowledgeMode, ConnectionFactory, Destination};
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! # let app = Application::builder().listeners([]).start().await?;
-//! let factory: ConnectionFactory = app.bean_by_type()?;
-//! let connection = factory.create_connection().await?;
-//! connection.start()?;
-//! let session = connection.create_session(AcknowledgeMode::Auto).await?;
-//! let orders = Destination::queue("orders")?;
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder();
+//!     # let builder = builder.listeners([]);
+//!     let app = builder.start().await?;
+//!     let factory: ConnectionFactory = app.bean_by_type()?;
+//!     let connection = factory.create_connection().await?;
+//!     connection.start()?;
+//!     let session = connection.create_session(AcknowledgeMode::Auto).await?;
+//!     let orders = Destination::queue("orders")?;
 //!
-//! let producer = session.create_producer(Some(&orders)).await?;
-//! producer.send(&Message::text("tea")).await?;
+//!     let producer = session.create_producer(Some(&orders)).await?;
+//!     producer.send(&Message::text("tea")).await?;
 //!
-//! let consumer = session.create_consumer(&orders).await?;
-//! let delivery = consumer.receive().await?.expect("the consumer is open");
-//! assert_eq!(delivery.delivery_count(), 1);
-//! connection.close().await?;
-//! # Ok(()) }
+//!     let consumer = session.create_consumer(&orders).await?;
+//!     let delivery = consumer.receive().await?.expect("the consumer is open");
+//!     assert_eq!(delivery.delivery_count(), 1);
+//!     connection.close().await?;
+//!     Ok(())
+//! }
 //! ```
 
 pub use corriere_core::client::{ListenerFailure, Messages};
@@ -37,6 +41,22 @@ pub use corriere_core::{
 };
 
 /// Subscribe to the broker's events, such as a new connection or a slow consumer.
+///
+/// ```
+/// use corriere::core::advisory::{Advisory, AdvisoryTopic};
+/// use corriere::core::{Destination, Error, Session};
+///
+/// async fn watch_consumers(session: &Session) -> Result<(), Error> {
+///     let topic = AdvisoryTopic::Consumer.of(&Destination::queue("orders")?)?;
+///     let advisories = session.create_consumer(&topic).await?;
+///     while let Some(delivery) = advisories.receive().await? {
+///         if let Some(Advisory::ConsumerOpened(consumer)) = Advisory::from_message(delivery.message()) {
+///             println!("{} consumes from {}", consumer.id, consumer.destination);
+///         }
+///     }
+///     Ok(())
+/// }
+/// ```
 pub mod advisory {
     pub use corriere_core::advisory::{
         Advisory, AdvisoryTopic, CONNECTION_TOPIC, CONSUMER_TOPICS, ConnectionDetails, ConsumerDetails,

@@ -1,6 +1,7 @@
 //! A declarative framework for message-driven services, with its own broker: Spring JMS and ActiveMQ in one crate.
 //!
 //! ```no_run
+//! // Needs the crate `serde` with `derive`.
 //! use corriere::prelude::*;
 //!
 //! #[derive(Serialize, Deserialize)]

@@ -3,8 +3,6 @@
 //! ```
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! # let app = Application::builder().listeners([]).start().await?;
 //! async fn on_quote(quantity: u64) -> Result<Reply<u64>, ListenerError> {
 //!     if quantity == 0 {
 //!         return Err(ListenerError::dead_letter("the quantity is zero"));
@@ -12,10 +10,16 @@
 //!     Ok(Reply::new(quantity * 5).property("currency", "EUR"))
 //! }
 //!
-//! app.listener_registrar().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
-//! let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
-//! assert_eq!(total, 15);
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder();
+//!     # let builder = builder.listeners([]);
+//!     let app = builder.start().await?;
+//!     app.listener_registrar().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
+//!     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+//!     assert_eq!(total, 15);
+//!     Ok(())
+//! }
 //! ```
 
 #[cfg(feature = "validation")]

@@ -3,11 +3,15 @@
 //! ```
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! # let app = Application::builder().listeners([]).start().await?;
-//! let report = app.health().liveness();
-//! assert!(!report.is_down());
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder();
+//!     # let builder = builder.listeners([]);
+//!     let app = builder.start().await?;
+//!     let report = app.health().liveness();
+//!     assert!(!report.is_down());
+//!     Ok(())
+//! }
 //! ```
 
 #[cfg(feature = "opentelemetry")]

@@ -13,14 +13,18 @@
 //! ```
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! # let app = Application::builder().listeners([]).start().await?;
 //! const ORDER_IDS: Queue<u64> = Queue::new("order.ids");
 //!
-//! let template = app.template()?;
-//! template.to(ORDER_IDS).priority(7).convert_and_send(&17).await?;
-//! assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(17));
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let builder = Application::builder();
+//!     # let builder = builder.listeners([]);
+//!     let app = builder.start().await?;
+//!     let template = app.template()?;
+//!     template.to(ORDER_IDS).priority(7).convert_and_send(&17).await?;
+//!     assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(17));
+//!     Ok(())
+//! }
 //! ```
 
 #[cfg(feature = "msgpack")]

@@ -2,14 +2,17 @@
 //! `[dev-dependencies]`. [`test`](macro@crate::test) gives a test its [`TestApp`].
 //!
 //! ```
+//! // Needs Corriere's `testing` feature.
 //! use corriere::prelude::*;
 //!
-//! # #[corriere::main] async fn main() -> Result<(), Error> {
-//! let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
-//! let app = TestApp::new().listeners([double]).start().await;
-//! app.send("in", &21).await;
-//! assert_eq!(app.take_one::<u64>("out").await, 42);
-//! # Ok(()) }
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
+//!     let app = TestApp::new().listeners([double]).start().await;
+//!     app.send("in", &21).await;
+//!     assert_eq!(app.take_one::<u64>("out").await, 42);
+//!     Ok(())
+//! }
 //! ```
 
 pub use corriere_container::testing::{CountAssertion, ListenerStats, RunningTestApp, TestApp};

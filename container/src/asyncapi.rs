@@ -18,10 +18,14 @@ use crate::listener::PayloadType;
 /// because the bean does not exist earlier.
 ///
 /// ```no_run
-/// # use corriere_container::{application::{Application, Error}, asyncapi};
-/// let listeners = Application::check("config.toml")?.listeners;
-/// println!("{:#}", asyncapi::document("Shop", "1.0.0", &listeners));
-/// # Ok::<(), Error>(())
+/// // Needs Corriere's `asyncapi` feature.
+/// use corriere::{Application, Error, asyncapi};
+///
+/// fn main() -> Result<(), Error> {
+///     let listeners = Application::check("config.toml")?.listeners;
+///     println!("{:#}", asyncapi::document("Shop", "1.0.0", &listeners));
+///     Ok(())
+/// }
 /// ```
 #[must_use]
 pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Value {

@@ -2,22 +2,6 @@
 //!
 //! An advisory is a non-persistent message without a body. Its properties describe the event, so that
 //! selectors and the clients of every protocol can read it. [`Advisory::from_message`] decodes them.
-//!
-//! ```
-//! use corriere_core::advisory::{Advisory, AdvisoryTopic};
-//! use corriere_core::{Destination, Error, Session};
-//!
-//! async fn watch_consumers(session: &Session) -> Result<(), Error> {
-//!     let topic = AdvisoryTopic::Consumer.of(&Destination::queue("orders")?)?;
-//!     let advisories = session.create_consumer(&topic).await?;
-//!     while let Some(delivery) = advisories.receive().await? {
-//!         if let Some(Advisory::ConsumerOpened(consumer)) = Advisory::from_message(delivery.message()) {
-//!             println!("{} consumes from {}", consumer.id, consumer.destination);
-//!         }
-//!     }
-//!     Ok(())
-//! }
-//! ```
 
 use std::sync::Arc;
 

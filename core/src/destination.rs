@@ -77,15 +77,16 @@ impl DestinationKind {
 ///   matches zero or more segments.
 ///
 /// ```
-/// # use corriere_core::{Destination, DestinationKind};
-/// # fn main() -> Result<(), corriere_core::DestinationError> {
-/// let orders: Destination = "queue://orders?consumer.prefetchSize=10".parse()?;
-/// assert_eq!(orders, Destination::queue("orders")?);
-/// assert_eq!(orders.consumer_prefetch(), Some(10));
-/// assert_eq!(orders.to_string(), "queue://orders");
-/// assert!(Destination::parse("prices", DestinationKind::Topic)?.is_topic());
-/// # Ok(())
-/// # }
+/// use corriere::core::{Destination, DestinationKind};
+///
+/// fn main() -> Result<(), corriere::core::DestinationError> {
+///     let orders: Destination = "queue://orders?consumer.prefetchSize=10".parse()?;
+///     assert_eq!(orders, Destination::queue("orders")?);
+///     assert_eq!(orders.consumer_prefetch(), Some(10));
+///     assert_eq!(orders.to_string(), "queue://orders");
+///     assert!(Destination::parse("prices", DestinationKind::Topic)?.is_topic());
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone)]
 pub struct Destination {

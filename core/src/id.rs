@@ -86,13 +86,14 @@ pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
 /// Everything before the last colon identifies the producer.
 ///
 /// ```
-/// # use corriere_core::MessageId;
-/// # fn main() -> Result<(), corriere_core::id::MessageIdError> {
-/// let id: MessageId = "ID:4711-18c2-1:1:1:42".parse()?;
-/// assert_eq!((&*id.producer, id.sequence), ("ID:4711-18c2-1:1:1", 42));
-/// assert_eq!(id.to_string(), "ID:4711-18c2-1:1:1:42");
-/// # Ok(())
-/// # }
+/// use corriere::core::MessageId;
+///
+/// fn main() -> Result<(), corriere::core::MessageIdError> {
+///     let id: MessageId = "ID:4711-18c2-1:1:1:42".parse()?;
+///     assert_eq!((&*id.producer, id.sequence), ("ID:4711-18c2-1:1:1", 42));
+///     assert_eq!(id.to_string(), "ID:4711-18c2-1:1:1:42");
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageId {

@@ -51,18 +51,20 @@ pub use settings::BeanSettings;
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
 /// struct Prices {
 ///     per_item: u64,
 /// }
 ///
-/// let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| items * prices.per_item);
-/// let builder = Application::builder().bean(Prices { per_item: 5 });
-/// let app = builder.add_listener(quote.queue("quotes")).start().await?;
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| items * prices.per_item);
+///     let builder = Application::builder().bean(Prices { per_item: 5 });
+///     let app = builder.add_listener(quote.queue("quotes")).start().await?;
 ///
-/// let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
-/// assert_eq!(total, 15);
-/// # Ok(()) }
+///     let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+///     assert_eq!(total, 15);
+///     Ok(())
+/// }
 /// ```
 pub struct Bean<T: ?Sized>(Arc<T>);
 

@@ -22,11 +22,13 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
-/// let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
-/// let app = Application::builder().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
-/// app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
+///     let app = Application::builder().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
+///     app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
+///     Ok(())
+/// }
 /// ```
 #[derive(Debug)]
 pub struct Batch<T> {

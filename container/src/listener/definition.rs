@@ -70,9 +70,11 @@ impl ListenerDef {
     /// ```
     /// use corriere::listener::ListenerDef;
     ///
-    /// let listener = ListenerDef::new("audit", async |line: String| println!("{line}"))
-    ///     .queue("audit")
-    ///     .set("concurrency", "2-8");
+    /// fn main() {
+    ///     let listener = ListenerDef::new("audit", async |line: String| println!("{line}"))
+    ///         .queue("audit")
+    ///         .set("concurrency", "2-8");
+    /// }
     /// ```
     #[must_use]
     #[track_caller]

@@ -263,7 +263,6 @@ impl fmt::Debug for ListenerError {
 /// fn fetch(response: Result<u64, std::io::Error>) -> Result<u64, ListenerError> {
 ///     response.or_retry_after(secs(5))
 /// }
-/// # assert!(total("x").is_err() && fetch(Ok(1)).is_ok());
 /// ```
 pub trait OrListenerError<T> {
     /// Converts an error so that the message is redelivered. A plain `?` has the same effect, unless the

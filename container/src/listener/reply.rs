@@ -21,7 +21,9 @@ use super::{ListenerError, returned};
 /// ```
 /// use corriere::listener::{Reply, secs};
 ///
-/// let reply = Reply::new("packed").to("shipping.express").priority(8).time_to_live(secs(60));
+/// fn main() {
+///     let reply = Reply::new("packed").to("shipping.express").priority(8).time_to_live(secs(60));
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Reply<T> {

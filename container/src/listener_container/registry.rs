@@ -14,12 +14,14 @@ use crate::listener::ListenerDef;
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
-/// let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
-/// let app = Application::builder().add_listener(audit).start().await?;
-/// app.listener_registry().pause("audit")?;
-/// app.listener_registry().resume("audit")?;
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
+///     let app = Application::builder().add_listener(audit).start().await?;
+///     app.listener_registry().pause("audit")?;
+///     app.listener_registry().resume("audit")?;
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct ListenerRegistry(Weak<Mutex<Members>>);

@@ -18,12 +18,12 @@ const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 /// Checks the health of an application. Clones refer to the same application and do not keep it running.
 ///
 /// ```
-/// # async fn example(app: corriere_container::application::Application) {
-/// let report = app.health().readiness().await;
-/// for (name, component) in &report.components {
-///     println!("{name}: {:?}", component.status);
+/// async fn print_health(app: &corriere::Application) {
+///     let report = app.health().readiness().await;
+///     for (name, component) in &report.components {
+///         println!("{name}: {:?}", component.status);
+///     }
 /// }
-/// # }
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Health {

@@ -96,7 +96,12 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
 /// then forge a line of the log, whichever code has logged it.
 ///
 /// ```no_run
-/// tracing_subscriber::fmt().fmt_fields(corriere_container::observability::EscapedFields).init();
+/// // Needs the crate `tracing-subscriber`.
+/// use corriere::observability::EscapedFields;
+///
+/// fn main() {
+///     tracing_subscriber::fmt().fmt_fields(EscapedFields).init();
+/// }
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EscapedFields;

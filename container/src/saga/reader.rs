@@ -12,6 +12,7 @@ use crate::beans::{Bean, Beans};
 /// A cloneable handle that reads the instances of the saga `S`, for example in an HTTP handler.
 ///
 /// ```
+/// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
 /// use corriere::Application;
 /// use corriere::sql::{SagaError, SagaState, Sagas};
 ///

@@ -25,7 +25,8 @@ use crate::time::Clock;
 /// producers and consumers have been dropped. When it closes, the broker requeues any unsettled messages.
 ///
 /// ```
-/// # use corriere_core::{AcknowledgeMode, ConnectionFactory, Error, Session};
+/// use corriere::core::{AcknowledgeMode, ConnectionFactory, Error, Session};
+///
 /// async fn open(factory: &ConnectionFactory) -> Result<Session, Error> {
 ///     let connection = factory.create_connection().await?;
 ///     connection.start()?;

@@ -16,13 +16,14 @@ use crate::time::Clock;
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
 ///
 /// ```no_run
-/// # async fn example() -> Result<(), corriere_core::Error> {
-/// use corriere_core::ConnectionFactory;
+/// use corriere::core::{Connection, ConnectionFactory, Error};
 ///
-/// let factory = ConnectionFactory::from_url("vm://local?jms.redeliveryPolicy.maximumRedeliveries=6")?;
-/// let connection = factory.create_connection().await?;
-/// connection.start()?;
-/// # Ok(()) }
+/// async fn connect() -> Result<Connection, Error> {
+///     let factory = ConnectionFactory::from_url("tcp://localhost:61616?jms.redeliveryPolicy.maximumRedeliveries=6")?;
+///     let connection = factory.create_connection().await?;
+///     connection.start()?;
+///     Ok(connection)
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct ConnectionFactory {
@@ -98,10 +99,14 @@ impl ConnectionFactory {
     /// template from reusing the session of a listener that is connected as another user.
     ///
     /// ```
-    /// let shared = corriere_core::ConnectionFactory::from_url("tcp://mq.example.com:61616")?;
-    /// let tenant = shared.clone().with_credentials("acme", "secret");
-    /// assert!(!tenant.is_same(&shared));
-    /// # Ok::<(), corriere_core::Error>(())
+    /// use corriere::core::ConnectionFactory;
+    ///
+    /// fn main() -> Result<(), corriere::core::Error> {
+    ///     let shared = ConnectionFactory::from_url("tcp://mq.example.com:61616")?;
+    ///     let tenant = shared.clone().with_credentials("acme", "secret");
+    ///     assert!(!tenant.is_same(&shared));
+    ///     Ok(())
+    /// }
     /// ```
     #[must_use]
     pub fn with_credentials(self, user: &str, password: &str) -> Self {
@@ -119,13 +124,18 @@ impl ConnectionFactory {
     /// [`is_same`](Self::is_same) treats the new factory as different from the original.
     ///
     /// ```
+    /// // Needs Corriere's `tls` feature.
+    /// use corriere::core::ConnectionFactory;
+    ///
     /// async fn fetch_token() -> std::io::Result<String> {
     ///     std::fs::read_to_string("/var/run/secrets/token")
     /// }
     ///
-    /// let factory = corriere_core::ConnectionFactory::from_url("failover:(ssl://mq.example.com:61617)")?
-    ///     .with_password_source(fetch_token);
-    /// # Ok::<(), corriere_core::Error>(())
+    /// fn main() -> Result<(), corriere::core::Error> {
+    ///     let factory = ConnectionFactory::from_url("failover:(ssl://mq.example.com:61617)")?
+    ///         .with_password_source(fetch_token);
+    ///     Ok(())
+    /// }
     /// ```
     #[must_use]
     pub fn with_password_source<F, E>(self, source: impl Fn() -> F + Send + Sync + 'static) -> Self

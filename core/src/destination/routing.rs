@@ -88,13 +88,14 @@ impl Destination {
     /// matches its wildcards.
     ///
     /// ```
-    /// # use corriere_core::Destination;
-    /// # fn main() -> Result<(), corriere_core::DestinationError> {
-    /// let sources = Destination::queue("orders.*,returns")?;
-    /// assert!(sources.includes(&Destination::queue("orders.eu")?));
-    /// assert!(!sources.includes(&Destination::queue("orders.eu.de")?));
-    /// # Ok(())
-    /// # }
+    /// use corriere::core::Destination;
+    ///
+    /// fn main() -> Result<(), corriere::core::DestinationError> {
+    ///     let sources = Destination::queue("orders.*,returns")?;
+    ///     assert!(sources.includes(&Destination::queue("orders.eu")?));
+    ///     assert!(!sources.includes(&Destination::queue("orders.eu.de")?));
+    ///     Ok(())
+    /// }
     /// ```
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {

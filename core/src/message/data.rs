@@ -44,20 +44,21 @@ impl BytesBody {
 /// Builds a bytes body in the big-endian format of Java's `DataOutput`.
 ///
 /// ```
-/// # use corriere_core::Message;
-/// # use corriere_core::message::BytesWriter;
-/// # fn main() -> Result<(), corriere_core::MessageError> {
-/// let mut writer = BytesWriter::new();
-/// writer.write_i32(17).write_bool(true).write_utf("grüße")?;
-/// let message = Message::bytes(writer);
+/// use corriere::core::Message;
+/// use corriere::core::message::BytesWriter;
 ///
-/// let mut reader = message.as_bytes()?.reader();
-/// assert_eq!(reader.read_i32()?, 17);
-/// assert!(reader.read_bool()?);
-/// assert_eq!(reader.read_utf()?, "grüße");
-/// assert!(reader.read_i8().is_err());
-/// # Ok(())
-/// # }
+/// fn main() -> Result<(), corriere::core::MessageError> {
+///     let mut writer = BytesWriter::new();
+///     writer.write_i32(17).write_bool(true).write_utf("grüße")?;
+///     let message = Message::bytes(writer);
+///
+///     let mut reader = message.as_bytes()?.reader();
+///     assert_eq!(reader.read_i32()?, 17);
+///     assert!(reader.read_bool()?);
+///     assert_eq!(reader.read_utf()?, "grüße");
+///     assert!(reader.read_i8().is_err());
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct BytesWriter(Vec<u8>);

@@ -82,9 +82,13 @@ impl Headers {
     /// Returns `JMSMessageID`: the id that the sender knows the message by, or `None` for an unsent message.
     ///
     /// ```
-    /// # use corriere_core::Message;
-    /// # let (request, mut reply) = (Message::text("ping"), Message::text("pong"));
-    /// reply.headers_mut().correlation_id = request.headers().jms_message_id().map(Into::into);
+    /// use corriere::core::Message;
+    ///
+    /// fn reply_to(request: &Message) -> Message {
+    ///     let mut reply = Message::text("pong");
+    ///     reply.headers_mut().correlation_id = request.headers().jms_message_id().map(Into::into);
+    ///     reply
+    /// }
     /// ```
     #[must_use]
     pub fn jms_message_id(&self) -> Option<String> {

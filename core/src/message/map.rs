@@ -9,15 +9,16 @@ use super::{MessageError, Value};
 /// The body of a `MapMessage`: typed values sorted by name. Cloning is cheap.
 ///
 /// ```
-/// # use corriere_core::message::MapBody;
-/// # fn main() -> Result<(), corriere_core::MessageError> {
-/// let mut body = MapBody::new();
-/// body.set("sku", "A-17")?.set("count", 3)?;
-/// assert_eq!(body.read::<i64>("count")?, Some(3));
-/// assert_eq!(body.read::<i64>("price")?, None);
-/// assert!(body.read::<bool>("count").is_err());
-/// # Ok(())
-/// # }
+/// use corriere::core::message::MapBody;
+///
+/// fn main() -> Result<(), corriere::core::MessageError> {
+///     let mut body = MapBody::new();
+///     body.set("sku", "A-17")?.set("count", 3)?;
+///     assert_eq!(body.read::<i64>("count")?, Some(3));
+///     assert_eq!(body.read::<i64>("price")?, None);
+///     assert!(body.read::<bool>("count").is_err());
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapBody(Entries);

@@ -79,16 +79,17 @@ pub const BRIDGE_MARKER: &str = "~bridge~";
 /// sender can modify and reuse it. Equality ignores the read-only state.
 ///
 /// ```
-/// # use corriere_core::Message;
-/// # fn main() -> Result<(), corriere_core::MessageError> {
-/// let mut message = Message::text("one espresso");
-/// message.set_property("table", 7)?;
+/// use corriere::core::Message;
 ///
-/// let received = message.received(1);
-/// assert_eq!(received.as_text()?, Some("one espresso"));
-/// assert_eq!(received.property::<i64>("table")?, Some(7));
-/// # Ok(())
-/// # }
+/// fn main() -> Result<(), corriere::core::MessageError> {
+///     let mut message = Message::text("one espresso");
+///     message.set_property("table", 7)?;
+///
+///     let received = message.received(1);
+///     assert_eq!(received.as_text()?, Some("one espresso"));
+///     assert_eq!(received.property::<i64>("table")?, Some(7));
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Message {

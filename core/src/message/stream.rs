@@ -7,17 +7,18 @@ use super::{FromValue, MessageError, Value};
 /// The body of a `StreamMessage`: a sequence of typed values. Cloning is cheap.
 ///
 /// ```
-/// # use corriere_core::message::StreamBody;
-/// # fn main() -> Result<(), corriere_core::MessageError> {
-/// let mut body = StreamBody::new();
-/// body.push("A-17").push(3);
+/// use corriere::core::message::StreamBody;
 ///
-/// let mut reader = body.reader();
-/// assert_eq!(reader.read::<String>()?, "A-17");
-/// assert!(reader.read::<bool>().is_err());
-/// assert_eq!(reader.read::<i32>()?, 3, "a failed read does not advance");
-/// # Ok(())
-/// # }
+/// fn main() -> Result<(), corriere::core::MessageError> {
+///     let mut body = StreamBody::new();
+///     body.push("A-17").push(3);
+///
+///     let mut reader = body.reader();
+///     assert_eq!(reader.read::<String>()?, "A-17");
+///     assert!(reader.read::<bool>().is_err());
+///     assert_eq!(reader.read::<i32>()?, 3, "a failed read does not advance");
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamBody {

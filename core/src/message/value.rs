@@ -10,10 +10,13 @@ use bytes::Bytes;
 /// type and the bit pattern, so `NaN` equals itself and `-0.0` differs from `0.0`.
 ///
 /// ```
-/// # use corriere_core::Value;
-/// assert_eq!(Value::from(12), Value::Int(12));
-/// assert_eq!(Value::from("twelve").as_str(), Some("twelve"));
-/// assert_eq!(Value::from(None::<bool>), Value::Null);
+/// use corriere::core::Value;
+///
+/// fn main() {
+///     assert_eq!(Value::from(12), Value::Int(12));
+///     assert_eq!(Value::from("twelve").as_str(), Some("twelve"));
+///     assert_eq!(Value::from(None::<bool>), Value::Null);
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub enum Value {

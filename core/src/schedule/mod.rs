@@ -46,13 +46,17 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 /// The times at which the broker delivers a message.
 ///
 /// ```
-/// # use std::time::Duration;
-/// # use corriere_core::{Message, Schedule};
-/// // Deliver after ten minutes, and then three more times at intervals of an hour.
-/// let schedule = Schedule::after(Duration::from_mins(10)).repeat(3, Duration::from_hours(1));
-/// let mut message = Message::text("your cart is waiting");
-/// schedule.apply_to(&mut message);
-/// assert_eq!(Schedule::of(&message), Ok(Some(schedule)));
+/// use std::time::Duration;
+///
+/// use corriere::core::{Message, Schedule};
+///
+/// fn main() {
+///     // Deliver after ten minutes, and then three more times at intervals of an hour.
+///     let schedule = Schedule::after(Duration::from_mins(10)).repeat(3, Duration::from_hours(1));
+///     let mut message = Message::text("your cart is waiting");
+///     schedule.apply_to(&mut message);
+///     assert_eq!(Schedule::of(&message), Ok(Some(schedule)));
+/// }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

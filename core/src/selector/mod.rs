@@ -24,18 +24,20 @@ use crate::message::DELIVERY_COUNT;
 /// Cloning is cheap. Selectors are compared and hashed by their source text, so `a=1` differs from `a = 1`.
 ///
 /// ```
-/// use corriere_core::{Message, Selector};
+/// use corriere::core::{Message, Selector};
 ///
-/// let selector = Selector::parse("region IN ('eu', 'uk') AND total > 100")?;
-/// let mut order = Message::text("order 17");
-/// order.set_property("region", "eu")?;
-/// assert!(!selector.matches(&order));
-/// order.set_property("total", 249.5)?;
-/// assert!(selector.matches(&order));
+/// fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     let selector = Selector::parse("region IN ('eu', 'uk') AND total > 100")?;
+///     let mut order = Message::text("order 17");
+///     order.set_property("region", "eu")?;
+///     assert!(!selector.matches(&order));
+///     order.set_property("total", 249.5)?;
+///     assert!(selector.matches(&order));
 ///
-/// let error = Selector::parse("region = 'eu").unwrap_err();
-/// assert_eq!(error.to_string(), "invalid selector at column 10: unterminated string literal");
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+///     let error = Selector::parse("region = 'eu").unwrap_err();
+///     assert_eq!(error.to_string(), "invalid selector at column 10: unterminated string literal");
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone)]
 pub struct Selector(Arc<Inner>);

@@ -25,15 +25,17 @@ const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 /// If a call fails or is cancelled, roll the transaction back.
 ///
 /// ```
-/// use corriere_sql::{BeginWrite, SendInTransaction};
+/// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
+/// use corriere::prelude::*;
+/// use corriere::sql::sqlx::{self, AnyPool};
 ///
-/// # async fn example(template: corriere_templates::JmsTemplate, pool: sqlx::AnyPool) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut transaction = pool.begin_write().await?;
-/// sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *transaction).await?;
-/// template.to("orders").convert_and_send_in(&mut transaction, &7).await?;
-/// transaction.commit().await?;
-/// # Ok(())
-/// # }
+/// async fn place_order(template: &JmsTemplate, pool: &AnyPool) -> Result<(), Box<dyn std::error::Error>> {
+///     let mut transaction = pool.begin_write().await?;
+///     sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *transaction).await?;
+///     template.to("orders").convert_and_send_in(&mut transaction, &7).await?;
+///     transaction.commit().await?;
+///     Ok(())
+/// }
 /// ```
 pub trait SendInTransaction<D> {
     /// Sends a copy of `message` if `transaction` commits.

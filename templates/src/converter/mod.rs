@@ -72,9 +72,10 @@ pub type Visit<'a> =
 /// [`decode`](trait@MessageConverter#method.decode). An implementation typically wraps a serde format:
 ///
 /// ```
-/// use corriere_core::{Body, Message};
-/// use corriere_templates::erased_serde::{self, Deserializer};
-/// use corriere_templates::converter::{ConversionError, MessageConverter, Visit};
+/// // Needs the crate `serde_json`.
+/// use corriere::core::{Body, Message};
+/// use corriere::templates::erased_serde::{self, Deserializer};
+/// use corriere::templates::{ConversionError, MessageConverter, Visit};
 ///
 /// /// Indented JSON, which is easier to read when browsing a queue.
 /// #[derive(Debug)]
@@ -94,10 +95,12 @@ pub type Visit<'a> =
 ///     }
 /// }
 ///
-/// let converter: &dyn MessageConverter = &PrettyJson;
-/// let message = converter.encode(&[1, 2])?;
-/// assert_eq!(converter.decode::<Vec<u8>>(&message)?, [1, 2]);
-/// # Ok::<(), ConversionError>(())
+/// fn main() -> Result<(), ConversionError> {
+///     let converter: &dyn MessageConverter = &PrettyJson;
+///     let message = converter.encode(&[1, 2])?;
+///     assert_eq!(converter.decode::<Vec<u8>>(&message)?, [1, 2]);
+///     Ok(())
+/// }
 /// ```
 pub trait MessageConverter: Any + Debug + Send + Sync {
     /// Serialises `value` into a new message.

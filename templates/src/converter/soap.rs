@@ -21,17 +21,20 @@ const IS_FAULT: &str = "SOAPJMS_isFault";
 /// gives up on the request. Reading a fault fails with the fault's code and reason.
 ///
 /// ```
-/// use corriere_templates::{MessageConverter, SoapConverter};
+/// // Needs Corriere's `xml` feature, and the crate `serde` with `derive`.
+/// use corriere::templates::{MessageConverter, SoapConverter};
 ///
 /// #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 /// struct GetQuote {
 ///     item: String,
 /// }
 ///
-/// let converter: &dyn MessageConverter = &SoapConverter::SOAP_12;
-/// let request = GetQuote { item: "tea".into() };
-/// assert_eq!(converter.decode::<GetQuote>(&converter.encode(&request)?)?, request);
-/// # Ok::<(), corriere_templates::ConversionError>(())
+/// fn main() -> Result<(), corriere::templates::ConversionError> {
+///     let converter: &dyn MessageConverter = &SoapConverter::SOAP_12;
+///     let request = GetQuote { item: "tea".into() };
+///     assert_eq!(converter.decode::<GetQuote>(&converter.encode(&request)?)?, request);
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct SoapConverter(Version);

@@ -62,20 +62,24 @@ impl TypeIds {
 /// `TypeIds::mappings` has an id for the chosen type, the converter rejects messages with a different id.
 ///
 /// ```
+/// // Needs the crate `serde` with `derive`.
 /// use std::sync::Arc;
-/// use corriere_templates::{JsonConverter, MessageConverter, TypeIdConverter, TypeIds};
+///
+/// use corriere::templates::{JsonConverter, MessageConverter, TypeIdConverter, TypeIds};
 ///
 /// #[derive(serde::Serialize)]
 /// struct Order {
 ///     id: u64,
 /// }
 ///
-/// let mut ids = TypeIds::default();
-/// ids.mappings.insert("Order".into(), "com.acme.Order".into());
-/// let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
-/// let message = converter.encode(&Order { id: 7 })?;
-/// assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));
-/// # Ok::<(), corriere_templates::ConversionError>(())
+/// fn main() -> Result<(), corriere::templates::ConversionError> {
+///     let mut ids = TypeIds::default();
+///     ids.mappings.insert("Order".into(), "com.acme.Order".into());
+///     let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
+///     let message = converter.encode(&Order { id: 7 })?;
+///     assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct TypeIdConverter {

@@ -42,17 +42,22 @@ use crate::converter::MessageConverter;
 /// selector, start a builder with [`to`](Self::to) or [`from`](Self::from).
 ///
 /// ```
-/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-/// # let app = corriere::Application::builder().start().await?;
-/// # let template = app.template()?;
-/// template.convert_and_send_to("orders", "tea").await?;
-/// template.to("orders").property("region", "eu").convert_and_send("coffee").await?;
+/// use corriere::prelude::*;
 ///
-/// let european = template.from("orders").selector("region = 'eu'").receive_and_convert::<String>().await?;
-/// assert_eq!(european.as_deref(), Some("coffee"));
-/// let next: Option<String> = template.receive_and_convert_from("orders").await?;
-/// assert_eq!(next.as_deref(), Some("tea"));
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let app = Application::builder().start().await?;
+///     let template = app.template()?;
+///
+///     template.convert_and_send_to("orders", "tea").await?;
+///     template.to("orders").property("region", "eu").convert_and_send("coffee").await?;
+///
+///     let european = template.from("orders").selector("region = 'eu'").receive_and_convert::<String>().await?;
+///     assert_eq!(european.as_deref(), Some("coffee"));
+///     let next: Option<String> = template.receive_and_convert_from("orders").await?;
+///     assert_eq!(next.as_deref(), Some("tea"));
+///     Ok(())
+/// }
 /// ```
 ///
 /// # Transactions
@@ -197,15 +202,18 @@ impl JmsTemplate {
     /// transaction, dropping the future therefore marks that transaction as rollback-only.
     ///
     /// ```
-    /// use corriere::core::Message;
+    /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
-    /// # let app = builder.start().await?;
-    /// # let template = app.template()?;
-    /// let id = template.send(&Message::text("tea")).await?;
-    /// println!("the broker stored {id}");
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let app = builder.start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let id = template.send(&Message::text("tea")).await?;
+    ///     println!("the broker stored {id}");
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -217,17 +225,23 @@ impl JmsTemplate {
     /// Converts `value` to a message and sends it to the default destination.
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
-    /// # let app = builder.start().await?;
-    /// # let template = app.template()?;
-    /// #[derive(serde::Serialize)]
+    /// // Needs the crate `serde` with `derive`.
+    /// use corriere::prelude::*;
+    ///
+    /// #[derive(Serialize)]
     /// struct Order {
     ///     id: u64,
     /// }
     ///
-    /// template.convert_and_send(&Order { id: 7 }).await?;
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let app = builder.start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     template.convert_and_send(&Order { id: 7 }).await?;
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -242,12 +256,17 @@ impl JmsTemplate {
     /// Converts `value` to a message and sends it to `destination`.
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// template.convert_and_send_to("orders", &7).await?;
-    /// template.convert_and_send_to("topic://prices", &[1.5, 2.0]).await?;
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     template.convert_and_send_to("orders", &7).await?;
+    ///     template.convert_and_send_to("topic://prices", &[1.5, 2.0]).await?;
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -287,15 +306,18 @@ impl JmsTemplate {
     /// dropping the future during that commit can lose the message.
     ///
     /// ```
-    /// use corriere::templates::ReceiveTimeout;
+    /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
-    /// # let app = builder.start().await?;
-    /// # let template = app.template()?;
-    /// let message = template.with_receive_timeout(ReceiveTimeout::NoWait).receive().await?;
-    /// assert!(message.is_none());
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let app = builder.start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let message = template.with_receive_timeout(ReceiveTimeout::NoWait).receive().await?;
+    ///     assert!(message.is_none());
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -311,14 +333,19 @@ impl JmsTemplate {
     /// failure does not increment the delivery count.
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
-    /// # let app = builder.start().await?;
-    /// # let template = app.template()?;
-    /// template.convert_and_send(&7).await?;
-    /// let id: Option<u64> = template.receive_and_convert().await?;
-    /// assert_eq!(id, Some(7));
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let builder = Application::builder().set("templates.jms_template.default_destination", "orders");
+    ///     let app = builder.start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     template.convert_and_send(&7).await?;
+    ///     let id: Option<u64> = template.receive_and_convert().await?;
+    ///     assert_eq!(id, Some(7));
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -330,13 +357,18 @@ impl JmsTemplate {
     /// Receives a message from `destination` and converts it to `T`.
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// template.convert_and_send_to("orders", &7).await?;
-    /// let id: Option<u64> = template.receive_and_convert_from("orders").await?;
-    /// assert_eq!(id, Some(7));
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     template.convert_and_send_to("orders", &7).await?;
+    ///     let id: Option<u64> = template.receive_and_convert_from("orders").await?;
+    ///     assert_eq!(id, Some(7));
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -352,15 +384,20 @@ impl JmsTemplate {
     /// session, which closes when the browser is dropped. This method is cancel safe.
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// template.convert_and_send_to("orders", &7).await?;
-    /// let mut browser = template.browse("orders").await?;
-    /// while let Some(message) = browser.next().await? {
-    ///     println!("{:?}", message.body());
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     template.convert_and_send_to("orders", &7).await?;
+    ///     let mut browser = template.browse("orders").await?;
+    ///     while let Some(message) = browser.next().await? {
+    ///         println!("{:?}", message.body());
+    ///     }
+    ///     Ok(())
     /// }
-    /// # Ok(()) }
     /// ```
     ///
     /// # Errors
@@ -400,19 +437,23 @@ impl JmsTemplate {
     /// returns `Ok`. It rolls back if `work` fails or the future is dropped.
     ///
     /// ```
-    /// use corriere::core::{Destination, Message, SendOptions};
+    /// use corriere::core::{Destination, SendOptions};
+    /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// let orders = Destination::queue("orders")?;
-    /// template
-    ///     .execute(|session| async move {
-    ///         session.send(&orders, &Message::text("tea"), &SendOptions::default()).await?;
-    ///         Ok(())
-    ///     })
-    ///     .await?;
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let orders = Destination::queue("orders")?;
+    ///     template
+    ///         .execute(|session| async move {
+    ///             session.send(&orders, &Message::text("tea"), &SendOptions::default()).await?;
+    ///             Ok(())
+    ///         })
+    ///         .await?;
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

@@ -40,12 +40,17 @@ impl<D> SendBuilder<'_, D> {
     /// Converts `values` and sends them like [`SendBuilder::send_batch`].
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// let ids = template.to("orders").convert_and_send_batch(&[1, 2, 3]).await?;
-    /// assert_eq!(ids.len(), 3);
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let ids = template.to("orders").convert_and_send_batch(&[1, 2, 3]).await?;
+    ///     assert_eq!(ids.len(), 3);
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -85,12 +90,17 @@ impl<D> SendBuilder<'_, D> {
     /// Converts `value` and submits it like [`SendBuilder::send_async`].
     ///
     /// ```
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// let completion = template.to("orders").convert_and_send_async(&7).await?;
-    /// println!("the broker stored {}", completion.await?);
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let completion = template.to("orders").convert_and_send_async(&7).await?;
+    ///     println!("the broker stored {}", completion.await?);
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

@@ -21,15 +21,20 @@ use crate::converter::ConversionError;
 /// A builder for one receive or browse, created by [`JmsTemplate::from`] or [`JmsTemplate::receive_builder`].
 ///
 /// ```
-/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-/// # let app = corriere::Application::builder().start().await?;
-/// # let template = app.template()?;
-/// template.to("orders").priority(2).convert_and_send(&1).await?;
-/// template.to("orders").priority(8).convert_and_send(&2).await?;
+/// use corriere::prelude::*;
 ///
-/// let id: Option<u64> = template.from("orders").selector("JMSPriority > 4").receive_and_convert().await?;
-/// assert_eq!(id, Some(2));
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let app = Application::builder().start().await?;
+///     let template = app.template()?;
+///
+///     template.to("orders").priority(2).convert_and_send(&1).await?;
+///     template.to("orders").priority(8).convert_and_send(&2).await?;
+///
+///     let id: Option<u64> = template.from("orders").selector("JMSPriority > 4").receive_and_convert().await?;
+///     assert_eq!(id, Some(2));
+///     Ok(())
+/// }
 /// ```
 ///
 /// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>` [restricts the

@@ -64,17 +64,20 @@ impl<D> SendBuilder<'_, D> {
     /// Converts `request`, sends it, and converts the reply to `R`.
     ///
     /// ```
-    /// use corriere::listener::ListenerDef;
+    /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
-    /// app.listener_registrar().register(responder).await?;
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
     ///
-    /// let length: usize = template.to("lengths").convert_send_and_receive("tea").await?;
-    /// assert_eq!(length, 3);
-    /// # Ok(()) }
+    ///     let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
+    ///     app.listener_registrar().register(responder).await?;
+    ///
+    ///     let length: usize = template.to("lengths").convert_send_and_receive("tea").await?;
+    ///     assert_eq!(length, 3);
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

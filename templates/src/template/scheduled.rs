@@ -80,12 +80,17 @@ impl JmsTemplate {
     /// ```
     /// use std::time::Duration;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-    /// # let app = corriere::Application::builder().start().await?;
-    /// # let template = app.template()?;
-    /// let id = template.to("reminders").delay(Duration::from_secs(3600)).convert_and_send("call").await?;
-    /// assert!(template.cancel_scheduled("reminders", id).await?);
-    /// # Ok(()) }
+    /// use corriere::prelude::*;
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     let template = app.template()?;
+    ///
+    ///     let id = template.to("reminders").delay(Duration::from_secs(3600)).convert_and_send("call").await?;
+    ///     assert!(template.cancel_scheduled("reminders", id).await?);
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

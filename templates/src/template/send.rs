@@ -29,17 +29,22 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 /// ```
 /// use std::time::Duration;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
-/// # let app = corriere::Application::builder().start().await?;
-/// # let template = app.template()?;
-/// template
-///     .to("orders")
-///     .priority(7)
-///     .time_to_live(Duration::from_secs(5))
-///     .property("region", "north")
-///     .convert_and_send("an order")
-///     .await?;
-/// # Ok(()) }
+/// use corriere::prelude::*;
+///
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let app = Application::builder().start().await?;
+///     let template = app.template()?;
+///
+///     template
+///         .to("orders")
+///         .priority(7)
+///         .time_to_live(Duration::from_secs(5))
+///         .property("region", "north")
+///         .convert_and_send("an order")
+///         .await?;
+///     Ok(())
+/// }
 /// ```
 ///
 /// Invalid settings, such as a priority of 10, cause an error when the message is sent.

@@ -13,7 +13,7 @@ use super::destination::DestinationRef;
 /// is resolved like any other destination name, so it can be a key of `[destinations]`.
 ///
 /// ```
-/// use corriere_templates::{JmsTemplate, Queue, TemplateError};
+/// use corriere::templates::{JmsTemplate, Queue, TemplateError};
 ///
 /// const ORDER_IDS: Queue<u64> = Queue::new("order.ids");
 ///
@@ -26,8 +26,10 @@ use super::destination::DestinationRef;
 /// A payload of another type does not compile:
 ///
 /// ```compile_fail
-/// # use corriere_templates::{JmsTemplate, Queue, TemplateError};
-/// # const ORDER_IDS: Queue<u64> = Queue::new("order.ids");
+/// use corriere::templates::{JmsTemplate, Queue, TemplateError};
+///
+/// const ORDER_IDS: Queue<u64> = Queue::new("order.ids");
+///
 /// async fn send(template: &JmsTemplate) -> Result<(), TemplateError> {
 ///     template.convert_and_send_to(ORDER_IDS, "seventeen").await?;
 ///     Ok(())

@@ -39,18 +39,20 @@ use crate::observability::{Components, Monitor, logging};
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
-/// let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
-///     println!("{}, {name}!", *greeting);
-/// });
-/// let app = Application::builder()
-///     .set("listeners.greet.concurrency", "2")
-///     .named_bean("greeting", "Hello".to_owned())
-///     .add_listener(greet.queue("names"))
-///     .start()
-///     .await?;
-/// app.stop().await;
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
+///         println!("{}, {name}!", *greeting);
+///     });
+///     let app = Application::builder()
+///         .set("listeners.greet.concurrency", "2")
+///         .named_bean("greeting", "Hello".to_owned())
+///         .add_listener(greet.queue("names"))
+///         .start()
+///         .await?;
+///     app.stop().await;
+///     Ok(())
+/// }
 /// ```
 #[derive(Debug)]
 #[must_use = "an application does nothing until `start` is called"]
@@ -231,12 +233,15 @@ impl ApplicationBuilder {
     /// ```
     /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), Error> {
-    /// let builder = Application::builder().before_listeners(async |beans| {
-    ///     beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let builder = Application::builder().before_listeners(async |beans| {
+    ///         beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
+    ///         Ok(())
+    ///     });
+    ///     builder.start().await?.stop().await;
     ///     Ok(())
-    /// });
-    /// # builder.listeners([]).start().await?; Ok(()) }
+    /// }
     /// ```
     pub fn before_listeners<F, R>(mut self, hook: F) -> Self
     where

@@ -36,14 +36,16 @@ use crate::observability::{Health, Monitor};
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
-/// let double = ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
-/// let app = Application::builder().add_listener(double).start().await?;
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let double = ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
+///     let app = Application::builder().add_listener(double).start().await?;
 ///
-/// let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
-/// assert_eq!(answer, 42);
-/// app.stop().await;
-/// # Ok(()) }
+///     let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
+///     assert_eq!(answer, 42);
+///     app.stop().await;
+///     Ok(())
+/// }
 /// ```
 #[derive(Debug)]
 pub struct Application {
@@ -69,12 +71,14 @@ impl Application {
     /// Without any configuration, the application gets an in-memory broker and a JSON [template](Self::template).
     ///
     /// ```no_run
-    /// # use corriere::{Application, Error};
-    /// # async fn example() -> Result<(), Error> {
-    /// let app = Application::start().await?;
-    /// app.template()?.convert_and_send_to("greetings", "world").await?;
-    /// app.run_until_shutdown().await
-    /// # }
+    /// use corriere::{Application, Error};
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::start().await?;
+    ///     app.template()?.convert_and_send_to("greetings", "world").await?;
+    ///     app.run_until_shutdown().await
+    /// }
     /// ```
     ///
     /// # Errors
@@ -133,11 +137,13 @@ impl Application {
     /// ```
     /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), Error> {
-    /// let app = Application::builder().named_bean("retries", 3_u32).start().await?;
-    /// let retries: u32 = app.bean("retries")?;
-    /// assert_eq!(retries, 3);
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().named_bean("retries", 3_u32).start().await?;
+    ///     let retries: u32 = app.bean("retries")?;
+    ///     assert_eq!(retries, 3);
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors
@@ -163,10 +169,12 @@ impl Application {
     /// ```
     /// use corriere::prelude::*;
     ///
-    /// # #[corriere::main] async fn main() -> Result<(), Error> {
-    /// let app = Application::builder().start().await?;
-    /// app.template()?.convert_and_send_to("orders", &7).await?;
-    /// # Ok(()) }
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = Application::builder().start().await?;
+    ///     app.template()?.convert_and_send_to("orders", &7).await?;
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

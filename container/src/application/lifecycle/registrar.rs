@@ -30,12 +30,14 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 /// ```
 /// use corriere::prelude::*;
 ///
-/// # #[corriere::main] async fn main() -> Result<(), Error> {
-/// let app = Application::builder().start().await?;
-/// let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
-/// app.listener_registrar().register(audit).await?;
-/// app.listener_registrar().unregister("audit").await?;
-/// # Ok(()) }
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let app = Application::builder().start().await?;
+///     let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
+///     app.listener_registrar().register(audit).await?;
+///     app.listener_registrar().unregister("audit").await?;
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug)]
 pub struct ListenerRegistrar(pub(super) Weak<Launcher>);

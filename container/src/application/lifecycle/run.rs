@@ -55,11 +55,19 @@ impl Application {
     /// The application also stops if the service returns on its own.
     ///
     /// ```no_run
-    /// # use corriere_container::application::{Application, Error};
-    /// # async fn serve_http_until(_: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
-    /// # async fn example(app: Application) -> Result<(), Error> {
-    /// app.run_with(|shutdown| serve_http_until(shutdown)).await
-    /// # }
+    /// use corriere::application::ShutdownSignal;
+    /// use corriere::prelude::*;
+    ///
+    /// async fn serve(shutdown: ShutdownSignal) -> std::io::Result<()> {
+    ///     // With axum: `axum::serve(socket, router).with_graceful_shutdown(shutdown).await`.
+    ///     shutdown.await;
+    ///     Ok(())
+    /// }
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     Application::start().await?.run_with(serve).await
+    /// }
     /// ```
     ///
     /// # Errors

@@ -17,11 +17,12 @@ static CHECKS: Mutex<CheckResults> = Mutex::new(CheckResults { any_ran: false, f
 /// The effective settings of a valid application. `Display` prints the full report with secrets masked.
 ///
 /// ```no_run
-/// # fn example() -> Result<(), corriere_container::application::Error> {
-/// use corriere_container::application::Application;
+/// use corriere::prelude::*;
 ///
-/// println!("{}", Application::check("config.toml")?);
-/// # Ok(()) }
+/// fn main() -> Result<(), Error> {
+///     println!("{}", Application::check("config.toml")?);
+///     Ok(())
+/// }
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]

@@ -23,7 +23,8 @@ use crate::id::SubscriptionId;
 /// Dropping a consumer closes it. Its prefetched messages are requeued with their delivery count unchanged.
 ///
 /// ```
-/// # use corriere_core::{Destination, Error, Session};
+/// use corriere::core::{Destination, Error, Session};
+///
 /// async fn print_all(session: &Session, queue: &Destination) -> Result<(), Error> {
 ///     let consumer = session.create_consumer(queue).await?;
 ///     while let Some(delivery) = consumer.receive().await? {

@@ -180,11 +180,11 @@ impl Delivery {
     /// It costs a round trip. If the future is dropped, the message may or may not be acknowledged.
     ///
     /// ```
-    /// # async fn fire_once(delivery: corriere_core::Delivery) -> Result<(), corriere_core::Error> {
-    /// delivery.acknowledge_durably().await?;
-    /// println!("this runs at most once for the message");
-    /// # Ok(())
-    /// # }
+    /// async fn fire_once(delivery: corriere::core::Delivery) -> Result<(), corriere::core::Error> {
+    ///     delivery.acknowledge_durably().await?;
+    ///     println!("this runs at most once for the message");
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// # Errors

@@ -67,7 +67,8 @@ pub use xa::XaSession;
 /// transaction.
 ///
 /// ```
-/// # use corriere_core::{AcknowledgeMode, Connection, Destination, Error, Message, SendOptions};
+/// use corriere::core::{AcknowledgeMode, Connection, Destination, Error, Message, SendOptions};
+///
 /// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), Error> {
 ///     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
 ///     session.send(queue, &Message::text("debit"), &SendOptions::default()).await?;

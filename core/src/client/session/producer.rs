@@ -19,7 +19,8 @@ use crate::time::Timestamp;
 /// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
 ///
 /// ```
-/// # use corriere_core::{Destination, Error, Message, MessageId, Session};
+/// use corriere::core::{Destination, Error, Message, MessageId, Session};
+///
 /// async fn greet(session: &Session, queue: &Destination) -> Result<MessageId, Error> {
 ///     let producer = session.create_producer(Some(queue)).await?;
 ///     producer.send(&Message::text("hello")).await
@@ -41,10 +42,12 @@ pub struct Producer {
 ///
 /// use corriere::core::{DeliveryMode, SendOptions};
 ///
-/// let options = SendOptions::default()
-///     .with_delivery_mode(DeliveryMode::NonPersistent)
-///     .with_time_to_live(Duration::from_secs(60));
-/// assert_eq!(options.priority, None);
+/// fn main() {
+///     let options = SendOptions::default()
+///         .with_delivery_mode(DeliveryMode::NonPersistent)
+///         .with_time_to_live(Duration::from_secs(60));
+///     assert_eq!(options.priority, None);
+/// }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]

@@ -30,9 +30,11 @@ const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 /// ```
 /// use corriere::core::{ConsumerOptions, RedeliveryOverrides};
 ///
-/// let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
-/// let options = ConsumerOptions::default().with_prefetch(10).with_redelivery(unlimited);
-/// assert_eq!(options.prefetch, Some(10));
+/// fn main() {
+///     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
+///     let options = ConsumerOptions::default().with_prefetch(10).with_redelivery(unlimited);
+///     assert_eq!(options.prefetch, Some(10));
+/// }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]

@@ -22,8 +22,8 @@ use crate::xa::Vote;
 /// [`Error::xa_code`] to get the XA error code for any error.
 ///
 /// ```
-/// use corriere_core::xa::Vote;
-/// use corriere_core::{Connection, Destination, Error, Message, SendOptions, Xid};
+/// use corriere::core::xa::Vote;
+/// use corriere::core::{Connection, Destination, Error, Message, SendOptions, Xid};
 ///
 /// async fn send(connection: &Connection, xid: &Xid) -> Result<(), Error> {
 ///     let session = connection.create_xa_session().await?;
