@@ -3,42 +3,52 @@
 //! When run without arguments, the program processes 320 sample orders, 20 of which are deliberately invalid.
 //! Invalid orders go to a dead-letter queue. The exit code is 0 only if the number of orders equals the
 //! number of e-mails plus the number of dead-lettered messages.
+//!
+//! This file and `config.toml` declare the pipeline. `order` has the business rules, `input` parses CSV, `mail` writes
+//! or sends the e-mails, and `runner` publishes the orders and prints the summary.
 
-mod arguments;
-mod data;
-mod email;
 mod input;
-mod listeners;
-mod mailer;
+mod mail;
 mod order;
-mod reader;
-mod remote;
-mod render;
-mod rows;
-mod run;
-mod smtp;
-mod smtp_url;
-mod summary;
+mod runner;
 
-use std::path::Path;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::Duration;
 
 use clap::Parser;
-use corriere::ApplicationBuilder;
 use corriere::prelude::*;
-use corriere_examples::shutdown_signal;
 
-use crate::arguments::{Arguments, Role};
-use crate::data::DataDir;
-use crate::mailer::Mailer;
-use crate::reader::Input;
-use crate::run::RunError;
-use crate::summary::Summary;
+use crate::input::RawOrder;
+use crate::mail::{Email, Mailer};
+use crate::order::Order;
+use crate::runner::Arguments;
+
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Validates an order and produces its confirmation in one transaction.
+///
+/// Invalid orders are dead-lettered immediately, because a retry cannot fix them.
+#[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
+async fn on_order(entry: RawOrder) -> Result<Email, ListenerError> {
+    let order = Order::validate(&entry).or_dead_letter()?;
+    Ok(Email::confirmation(&order))
+}
+
+/// Sends an e-mail. The message is acknowledged only after the send succeeds.
+///
+/// Transient failures are retried indefinitely with exponential backoff. Permanent failures are dead-lettered.
+#[jms_listener(queue = "emails", ack = "client", concurrency = "1-4", container = "mailing")]
+async fn on_email(email: Email, mailer: Bean<Mailer>, delivery: Delivery) -> Result<(), ListenerError> {
+    match mailer.send(&email).await {
+        Err(error) if error.is_permanent() => Err(error).or_dead_letter(),
+        sent => sent.or_retry_after(retry_delay(delivery.delivery_count())),
+    }
+}
 
 #[corriere::main]
 async fn main() -> ExitCode {
-    match run(&Arguments::parse()).await {
+    match runner::run(&Arguments::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("order_pipeline: {error}");
@@ -47,94 +57,20 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Runs the pipeline and prints the summary, even if the run is interrupted.
-async fn run(arguments: &Arguments) -> Result<(), RunError> {
-    if arguments.uses_sample() && !arguments.json && arguments.role != Role::Worker {
-        eprintln!(
-            "Processing the 320 sample orders. 20 of them are invalid on purpose: expect a warning for each as it \
-             moves to the dead-letter queue."
-        );
-    }
-    let entries = input::read(&arguments.orders, &arguments.lines)?;
-    let input = Input::new(&arguments.orders, entries, arguments.repeat);
-    let signal = shutdown_signal().map_err(RunError::Signals)?;
-    if let Some(url) = &arguments.url {
-        return Box::pin(run_remote(arguments, url, &input, signal)).await;
-    }
-    let data = DataDir::open(arguments.data.as_deref()).map_err(RunError::Temporary)?;
-    let app = application(arguments, "config.toml")?;
-    let app = app.set("broker.data_directory", path_value("data directory", data.path())?).start().await?;
-    let started_at = Instant::now();
-    let result = tokio::select! {
-        result = run::run(&app, input, arguments.stall_timeout()) => result,
-        signal = signal => Err(RunError::Interrupted(signal)),
-    };
-    if matches!(&result, Err(error) if error.is_resume_error()) {
-        app.stop().await;
-        return result;
-    }
-    let summary = run::summary(&app, started_at.elapsed()).await;
-    app.stop().await;
-    let summary = summary?;
-    summary.print(arguments.json, &data).map_err(RunError::Print)?;
-    result?;
-    summary.is_balanced().then_some(()).ok_or(RunError::Unbalanced)
+/// Returns the retry delay, which starts at 0.2 s and doubles with each delivery, up to 30 s.
+fn retry_delay(deliveries: u32) -> Duration {
+    let doubled = 2_u32.saturating_pow(deliveries.saturating_sub(1));
+    INITIAL_RETRY_DELAY.saturating_mul(doubled).min(MAX_RETRY_DELAY)
 }
 
-/// Runs this process's part of the pipeline on the broker at `url`.
-async fn run_remote(
-    arguments: &Arguments,
-    url: &str,
-    input: &Input,
-    signal: impl Future<Output = &'static str>,
-) -> Result<(), RunError> {
-    let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
-    let app = match arguments.role {
-        Role::Publisher => app.listeners([]).set("beans.mailer.sink", "count"),
-        Role::All | Role::Worker => app.middleware(remote::ReportOutcome),
-    };
-    let app = app.start().await?;
-    let mailer: Bean<Mailer> = app.bean("mailer")?;
-    let is_worker = arguments.role == Role::Worker;
-    if is_worker {
-        eprintln!("Processing orders until Ctrl-C or SIGTERM.");
-    }
-    let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
-    let result = tokio::select! {
-        result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
-        error = mailer.failed() => Err(RunError::Outbox(error)),
-        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
-    };
-    mailer.shut_down();
-    app.stop().await;
-    if !is_worker {
-        summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print)?;
-    }
-    result
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Loads the configuration file `name`. Command-line options override the file.
-fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
-    let mut app = Application::from_config(format!("{}/order_pipeline/{name}", env!("CARGO_MANIFEST_DIR")))?;
-    if let Some(sink) = arguments.sink() {
-        app = app.set("beans.mailer.sink", sink.name());
+    #[test]
+    fn retry_delay_doubles_up_to_30_seconds() {
+        let delays: Vec<_> = (1..=10).map(|count| retry_delay(count).as_millis()).collect();
+        assert_eq!(delays, [200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000]);
+        assert_eq!(retry_delay(u32::MAX), MAX_RETRY_DELAY);
     }
-    if let Some(outbox) = &arguments.outbox {
-        app = app.set("beans.mailer.outbox", path_value("outbox", outbox)?);
-    }
-    if let Some(url) = &arguments.smtp {
-        app = app.set("beans.mailer.url", escape_placeholders(url));
-    }
-    Ok(app)
-}
-
-fn path_value(label: &'static str, path: &Path) -> Result<String, RunError> {
-    path.to_str()
-        .map(escape_placeholders)
-        .ok_or_else(|| RunError::NonUtf8Path { label, name: path.to_owned() })
-}
-
-/// Escapes `${` so that the configuration loader treats the value literally.
-fn escape_placeholders(path_value: &str) -> String {
-    path_value.replace("${", "$${")
 }

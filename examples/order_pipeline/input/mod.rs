@@ -1,11 +1,14 @@
 //! Reads the CSV files of orders and order lines, and joins each order with its line items.
 
+mod rows;
+
 use std::collections::HashMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::rows::{self, InputError, Location};
+pub(crate) use self::rows::InputError;
+use self::rows::Location;
 
 /// An unvalidated order with its lines: the payload of a message on the `orders` queue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

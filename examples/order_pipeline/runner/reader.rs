@@ -7,8 +7,9 @@ use std::path::Path;
 use corriere::core::{AcknowledgeMode, with_session};
 use corriere::prelude::*;
 
+use super::embedded::QueueStats;
+use super::error::RunError;
 use crate::input::RawOrder;
-use crate::run::{QueueStats, RunError};
 
 /// Orders per transaction. Batching spreads the cost of an fsync over many orders.
 const BATCH_SIZE: u64 = 64;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
-use crate::mailer::Sink;
+use crate::mail::Sink;
 
 const ORDERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/order_pipeline/sample/orders.csv");
 const LINES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/order_pipeline/sample/order_lines.csv");

@@ -1,5 +1,10 @@
 //! The `mailer` bean, which delivers e-mails to the configured sink.
 
+mod email;
+mod render;
+mod smtp;
+mod smtp_url;
+
 use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,9 +15,10 @@ use serde::Deserialize;
 use thiserror::Error;
 use tokio::task::{JoinError, spawn_blocking};
 
-use crate::email::{Email, EmailError};
-use crate::smtp::{SmtpClient, SmtpError};
-use crate::smtp_url::{SmtpUrl, SmtpUrlError};
+pub(crate) use self::email::Email;
+use self::email::EmailError;
+use self::smtp::{SmtpClient, SmtpError};
+use self::smtp_url::{SmtpUrl, SmtpUrlError};
 
 #[derive(Debug)]
 pub(crate) enum Mailer {

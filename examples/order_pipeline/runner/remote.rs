@@ -12,9 +12,9 @@ use corriere::middleware::{Middleware, Next, async_trait};
 use corriere::prelude::*;
 use tokio::time::timeout;
 
-use crate::reader::Input;
-use crate::run::RunError;
-use crate::summary::Summary;
+use super::error::RunError;
+use super::reader::Input;
+use super::summary::Summary;
 
 /// The number of sends that are in flight at once, so that the broker can combine their fsyncs.
 const BATCH_SIZE: u64 = 64;

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::smtp_url::SmtpUrl;
+use super::smtp_url::SmtpUrl;
 
 /// Maximum idle time of a pooled connection. After this time the connection is not reused, because the server
 /// may have closed it.

@@ -5,8 +5,8 @@ use lettre::message::{Mailbox, MultiPart};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::render;
 use crate::order::Order;
-use crate::render;
 
 const SENDER: &str = "Corriere Fine Foods <orders@corriere.example>";
 

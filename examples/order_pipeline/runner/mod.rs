@@ -1,0 +1,118 @@
+//! Runs the listeners as a batch job: starts the application, publishes the input, waits for the last order and
+//! prints a summary. A long-running service needs none of this.
+
+mod arguments;
+mod data;
+mod embedded;
+mod error;
+mod reader;
+mod remote;
+mod summary;
+
+use std::path::Path;
+use std::time::Instant;
+
+use corriere::ApplicationBuilder;
+use corriere::prelude::*;
+use corriere_examples::shutdown_signal;
+
+pub(crate) use self::arguments::Arguments;
+use self::arguments::Role;
+use self::data::DataDir;
+use self::error::RunError;
+use self::reader::Input;
+use self::summary::Summary;
+use crate::input;
+use crate::mail::Mailer;
+
+/// Runs the pipeline and prints the summary, even if the run is interrupted.
+pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
+    if arguments.uses_sample() && !arguments.json && arguments.role != Role::Worker {
+        eprintln!(
+            "Processing the 320 sample orders. 20 of them are invalid on purpose: expect a warning for each as it \
+             moves to the dead-letter queue."
+        );
+    }
+    let entries = input::read(&arguments.orders, &arguments.lines)?;
+    let input = Input::new(&arguments.orders, entries, arguments.repeat);
+    let signal = shutdown_signal().map_err(RunError::Signals)?;
+    if let Some(url) = &arguments.url {
+        return Box::pin(run_remote(arguments, url, &input, signal)).await;
+    }
+    let data = DataDir::open(arguments.data.as_deref()).map_err(RunError::Temporary)?;
+    let app = application(arguments, "config.toml")?;
+    let app = app.set("broker.data_directory", path_value("data directory", data.path())?).start().await?;
+    let started_at = Instant::now();
+    let result = tokio::select! {
+        result = embedded::run(&app, input, arguments.stall_timeout()) => result,
+        signal = signal => Err(RunError::Interrupted(signal)),
+    };
+    if matches!(&result, Err(error) if error.is_resume_error()) {
+        app.stop().await;
+        return result;
+    }
+    let summary = embedded::summary(&app, started_at.elapsed()).await;
+    app.stop().await;
+    let summary = summary?;
+    summary.print(arguments.json, &data).map_err(RunError::Print)?;
+    result?;
+    summary.is_balanced().then_some(()).ok_or(RunError::Unbalanced)
+}
+
+/// Runs this process's part of the pipeline on the broker at `url`.
+async fn run_remote(
+    arguments: &Arguments,
+    url: &str,
+    input: &Input,
+    signal: impl Future<Output = &'static str>,
+) -> Result<(), RunError> {
+    let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
+    let app = match arguments.role {
+        Role::Publisher => app.listeners([]).set("beans.mailer.sink", "count"),
+        Role::All | Role::Worker => app.middleware(remote::ReportOutcome),
+    };
+    let app = app.start().await?;
+    let mailer: Bean<Mailer> = app.bean("mailer")?;
+    let is_worker = arguments.role == Role::Worker;
+    if is_worker {
+        eprintln!("Processing orders until Ctrl-C or SIGTERM.");
+    }
+    let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
+    let result = tokio::select! {
+        result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
+        error = mailer.failed() => Err(RunError::Outbox(error)),
+        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
+    };
+    mailer.shut_down();
+    app.stop().await;
+    if !is_worker {
+        summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print)?;
+    }
+    result
+}
+
+/// Loads the configuration file `name`. Command-line options override the file.
+fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
+    let mut app = Application::from_config(format!("{}/order_pipeline/{name}", env!("CARGO_MANIFEST_DIR")))?;
+    if let Some(sink) = arguments.sink() {
+        app = app.set("beans.mailer.sink", sink.name());
+    }
+    if let Some(outbox) = &arguments.outbox {
+        app = app.set("beans.mailer.outbox", path_value("outbox", outbox)?);
+    }
+    if let Some(url) = &arguments.smtp {
+        app = app.set("beans.mailer.url", escape_placeholders(url));
+    }
+    Ok(app)
+}
+
+fn path_value(label: &'static str, path: &Path) -> Result<String, RunError> {
+    path.to_str()
+        .map(escape_placeholders)
+        .ok_or_else(|| RunError::NonUtf8Path { label, name: path.to_owned() })
+}
+
+/// Escapes `${` so that the configuration loader treats the value literally.
+fn escape_placeholders(path_value: &str) -> String {
+    path_value.replace("${", "$${")
+}
