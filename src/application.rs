@@ -16,5 +16,5 @@
 
 pub use corriere_container::application::{
     Application, ApplicationBuilder, ConfigNotice, Error, ListenerRegistrar, PlannedBean, PlannedFactory,
-    PlannedListener, ShutdownSignal, ValidationReport,
+    PlannedListener, ShutdownSignal, ValidationReport, termination_signal,
 };

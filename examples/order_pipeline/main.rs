@@ -13,7 +13,6 @@ mod order;
 mod runner;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Parser;
 use corriere::prelude::*;
@@ -22,9 +21,6 @@ use crate::input::RawOrder;
 use crate::mail::{Email, Mailer};
 use crate::order::Order;
 use crate::runner::Arguments;
-
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Validates an order and produces its confirmation in one transaction.
 ///
@@ -38,11 +34,18 @@ async fn on_order(entry: RawOrder) -> Result<Email, ListenerError> {
 /// Sends an e-mail. The message is acknowledged only after the send succeeds.
 ///
 /// Transient failures are retried indefinitely with exponential backoff. Permanent failures are dead-lettered.
-#[jms_listener(queue = "emails", ack = "client", concurrency = "1-4", container = "mailing")]
-async fn on_email(email: Email, mailer: Bean<Mailer>, delivery: Delivery) -> Result<(), ListenerError> {
+#[jms_listener(
+    queue = "emails",
+    ack = "client",
+    concurrency = "1-4",
+    timeout = "30s",
+    shutdown_timeout = "10s",
+    redelivery(maximum_redeliveries = -1, initial_delay = "200ms", backoff_multiplier = 2, maximum_delay = "30s")
+)]
+async fn on_email(email: Email, mailer: Bean<Mailer>) -> Result<(), ListenerError> {
     match mailer.send(&email).await {
         Err(error) if error.is_permanent() => Err(error).or_dead_letter(),
-        sent => sent.or_retry_after(retry_delay(delivery.delivery_count())),
+        sent => sent.or_redeliver(),
     }
 }
 
@@ -54,23 +57,5 @@ async fn main() -> ExitCode {
             eprintln!("order_pipeline: {error}");
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Returns the retry delay, which starts at 0.2 s and doubles with each delivery, up to 30 s.
-fn retry_delay(deliveries: u32) -> Duration {
-    let doubled = 2_u32.saturating_pow(deliveries.saturating_sub(1));
-    INITIAL_RETRY_DELAY.saturating_mul(doubled).min(MAX_RETRY_DELAY)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retry_delay_doubles_up_to_30_seconds() {
-        let delays: Vec<_> = (1..=10).map(|count| retry_delay(count).as_millis()).collect();
-        assert_eq!(delays, [200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000]);
-        assert_eq!(retry_delay(u32::MAX), MAX_RETRY_DELAY);
     }
 }

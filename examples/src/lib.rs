@@ -1,7 +1,5 @@
-//! Utilities shared by the examples: a file-based e-mail outbox and shutdown signal handling.
+//! A file-based e-mail outbox, shared by the examples.
 
 mod outbox;
-mod signals;
 
 pub use outbox::{Outbox, OutboxError};
-pub use signals::shutdown_signal;

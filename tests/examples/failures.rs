@@ -148,7 +148,7 @@ fn stalled_run_times_out_and_reports_pending_messages() {
     // Opening a FIFO that has no reader blocks forever.
     nix::unistd::mkfifo(&outbox.join(".order-5001.eml.part"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     let arguments = ["--outbox", "outbox", "--stall-timeout", "5", "--json"];
-    let environment = [("CORRIERE__LISTENER_CONTAINERS__MAILING__SHUTDOWN_TIMEOUT", "1s")];
+    let environment = [("CORRIERE__LISTENERS__ON_EMAIL__SHUTDOWN_TIMEOUT", "1s")];
     let output = Program::start_with(directory, "order_pipeline", arguments, &environment).wait();
     assert_eq!(output.code, Some(1), "{output:?}");
     let missing = "no progress for 5s: 320 of 320 orders published, 0 pending on `orders`";

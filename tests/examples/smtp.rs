@@ -142,8 +142,8 @@ fn email_is_resent_only_if_the_server_sent_no_success_response() {
 fn send_is_retried_after_timeout() {
     let mut server = MailServer::start();
     server.set_mode("hang");
-    let mut program = start(&server, &[("CORRIERE__BEANS__MAILER__TIMEOUT", "1")]);
-    program.wait_until(|program| program.stderr().matches("timed out after 1 s").count() > 3);
+    let mut program = start(&server, &[("CORRIERE__LISTENERS__ON_EMAIL__TIMEOUT", "1s")]);
+    program.wait_until(|program| program.stderr().matches("exceeded its `timeout` of 1s").count() > 3);
     server.set_mode("accept");
     let output = program.wait();
     assert_all_sent(&output);
@@ -155,15 +155,12 @@ fn send_is_retried_after_timeout() {
 #[test]
 #[ignore = "needs Python and aiosmtpd; run `cargo xtask interop`"]
 fn pending_sends_do_not_block_shutdown() {
-    // These timeouts exceed the test's own, so the test fails unless shutdown cancels the sends.
-    let long_timeouts = [
-        ("CORRIERE__BEANS__MAILER__TIMEOUT", "3600"),
-        ("CORRIERE__LISTENER_CONTAINERS__MAILING__SHUTDOWN_TIMEOUT", "1h"),
-    ];
+    // This timeout exceeds the test's own, so the test fails unless shutdown cancels the sends.
+    let long_timeout = [("CORRIERE__LISTENERS__ON_EMAIL__TIMEOUT", "1h")];
     for mode in ["hang", "busy"] {
         let mut server = MailServer::start();
         server.set_mode("accept");
-        let mut program = start(&server, &long_timeouts);
+        let mut program = start(&server, &long_timeout);
         program.wait_until(|_| server.accepted().len() > 20);
         server.set_mode(mode);
         if mode == "busy" {

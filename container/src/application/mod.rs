@@ -22,7 +22,7 @@ pub use error::Error;
 #[cfg(all(feature = "sql", feature = "testing"))]
 pub(crate) use lifecycle::publishers::update_ready_sagas;
 pub(crate) use lifecycle::runtime;
-pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal};
+pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal, termination_signal};
 pub use plan::beans::PlannedBean;
 pub use plan::check::ValidationReport;
 #[cfg(feature = "testing")]

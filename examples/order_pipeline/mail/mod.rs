@@ -8,7 +8,6 @@ mod smtp_url;
 use std::future::pending;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use corriere_examples::{Outbox, OutboxError};
 use serde::Deserialize;
@@ -40,8 +39,6 @@ pub(crate) struct MailerConfig {
     shared_outbox: bool,
     /// The SMTP server URL, which may contain a password.
     url: String,
-    /// The SMTP timeout per e-mail, in seconds.
-    timeout: u64,
 }
 
 /// The delivery method for e-mails.
@@ -103,9 +100,7 @@ impl Mailer {
     fn new(config: MailerConfig) -> Result<Self, MailerError> {
         Ok(match config.sink {
             Sink::Files => Self::Outbox(Outbox::open(config.outbox)?.shared(config.shared_outbox)),
-            Sink::Smtp => {
-                Self::Smtp(SmtpClient::new(SmtpUrl::parse(&config.url)?, Duration::from_secs(config.timeout)))
-            }
+            Sink::Smtp => Self::Smtp(SmtpClient::new(SmtpUrl::parse(&config.url)?)),
             Sink::Count => Self::Count,
         })
     }
@@ -131,13 +126,6 @@ impl Mailer {
     pub(crate) fn outbox_path(&self) -> Option<PathBuf> {
         let Self::Outbox(outbox) = self else { return None };
         std::path::absolute(outbox.directory()).ok()
-    }
-
-    /// Cancels in-flight SMTP sends after a short grace period.
-    pub(crate) fn shut_down(&self) {
-        if let Self::Smtp(client) = self {
-            client.shut_down();
-        }
     }
 
     /// Waits for an outbox write to fail and returns the error. Never completes if this mailer does not use

@@ -12,23 +12,17 @@ use lettre::transport::smtp::client::AsyncSmtpConnection;
 use lettre::transport::smtp::extension::ClientId;
 use thiserror::Error;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
 
 use super::smtp_url::SmtpUrl;
 
 /// Maximum idle time of a pooled connection. After this time the connection is not reused, because the server
 /// may have closed it.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
-/// Time an in-flight send gets to finish after [`SmtpClient::shut_down`].
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 /// An SMTP client with a connection pool.
 pub(crate) struct SmtpClient {
     server: SmtpUrl,
-    timeout: Duration,
     idle: Mutex<Vec<IdleConnection>>,
-    shutting_down: watch::Sender<bool>,
 }
 
 struct IdleConnection {
@@ -48,37 +42,18 @@ pub(crate) enum SmtpError {
     Connect { server: String, source: io::Error },
     #[error("SMTP session with mail server {server} failed: {}", one_line(source))]
     Session { server: String, source: smtp::Error },
-    #[error("request to mail server {server} timed out after {} s", after.as_secs())]
-    Timeout { server: String, after: Duration },
-    #[error("send cancelled by shutdown before the mail server responded")]
-    Cancelled,
 }
 
 impl SmtpClient {
-    /// Creates a client that connects on first use. `timeout` applies to each send, including the time to
-    /// connect.
-    pub(crate) fn new(server: SmtpUrl, timeout: Duration) -> Self {
-        Self { server, timeout, idle: Mutex::default(), shutting_down: watch::Sender::new(false) }
+    /// Creates a client that connects on first use.
+    pub(crate) fn new(server: SmtpUrl) -> Self {
+        Self { server, idle: Mutex::default() }
     }
 
     /// Sends an e-mail and waits for the server to accept it.
     ///
     /// The server may have accepted the e-mail even if this call fails or is cancelled.
     pub(crate) async fn send(&self, envelope: &Envelope, mail: &[u8]) -> Result<(), SmtpError> {
-        tokio::select! {
-            sent = timeout(self.timeout, self.deliver(envelope, mail)) => sent.unwrap_or_else(|_| {
-                Err(SmtpError::Timeout { server: self.server.to_string(), after: self.timeout })
-            }),
-            () = self.grace_period_elapsed() => Err(SmtpError::Cancelled),
-        }
-    }
-
-    /// Starts shutdown. From now on, sends are cancelled unless they finish within `SHUTDOWN_GRACE`.
-    pub(crate) fn shut_down(&self) {
-        self.shutting_down.send_replace(true);
-    }
-
-    async fn deliver(&self, envelope: &Envelope, mail: &[u8]) -> Result<(), SmtpError> {
         let mut connection = match self.idle_connection() {
             Some(connection) => connection,
             None => self.connect().await?,
@@ -121,12 +96,6 @@ impl SmtpClient {
 
     fn idle(&self) -> MutexGuard<'_, Vec<IdleConnection>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn grace_period_elapsed(&self) {
-        // This cannot fail, because `self` holds the sender.
-        let _ = self.shutting_down.subscribe().wait_for(|shutting_down| *shutting_down).await.is_ok();
-        sleep(SHUTDOWN_GRACE).await;
     }
 
     fn session_error(&self, source: smtp::Error) -> SmtpError {

@@ -36,7 +36,6 @@ pub(crate) async fn run(app: &Application, input: Input, stall_timeout: Duration
 /// Stops the listeners gracefully and collects the final statistics.
 pub(crate) async fn summary(app: &Application, elapsed: Duration) -> Result<Summary, RunError> {
     let mailer: Bean<Mailer> = app.bean("mailer")?;
-    mailer.shut_down();
     for container in app.containers() {
         container.stop().await;
     }

@@ -46,8 +46,8 @@ pub(crate) enum RunError {
     MissingCursor,
     #[error(transparent)]
     Outbox(Arc<OutboxError>),
-    #[error("cannot install signal handlers: {0}")]
-    Signals(io::Error),
+    #[error(transparent)]
+    Client(#[from] corriere::core::Error),
     #[error("interrupted by {0}")]
     Interrupted(&'static str),
     #[error("the number of orders does not match the number of e-mails plus dead letters")]

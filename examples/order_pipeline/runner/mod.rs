@@ -13,8 +13,8 @@ use std::path::Path;
 use std::time::Instant;
 
 use corriere::ApplicationBuilder;
+use corriere::application::termination_signal;
 use corriere::prelude::*;
-use corriere_examples::shutdown_signal;
 
 pub(crate) use self::arguments::Arguments;
 use self::arguments::Role;
@@ -35,7 +35,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     }
     let entries = input::read(&arguments.orders, &arguments.lines)?;
     let input = Input::new(&arguments.orders, entries, arguments.repeat);
-    let signal = shutdown_signal().map_err(RunError::Signals)?;
+    let signal = termination_signal()?;
     if let Some(url) = &arguments.url {
         return Box::pin(run_remote(arguments, url, &input, signal)).await;
     }
@@ -45,7 +45,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     let started_at = Instant::now();
     let result = tokio::select! {
         result = embedded::run(&app, input, arguments.stall_timeout()) => result,
-        signal = signal => Err(RunError::Interrupted(signal)),
+        signal = signal => Err(RunError::Interrupted(signal?)),
     };
     if matches!(&result, Err(error) if error.is_resume_error()) {
         app.stop().await;
@@ -56,7 +56,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     let summary = summary?;
     summary.print(arguments.json, &data).map_err(RunError::Print)?;
     result?;
-    summary.is_balanced().then_some(()).ok_or(RunError::Unbalanced)
+    if summary.is_balanced() { Ok(()) } else { Err(RunError::Unbalanced) }
 }
 
 /// Runs this process's part of the pipeline on the broker at `url`.
@@ -64,7 +64,7 @@ async fn run_remote(
     arguments: &Arguments,
     url: &str,
     input: &Input,
-    signal: impl Future<Output = &'static str>,
+    signal: impl Future<Output = Result<&'static str, Error>>,
 ) -> Result<(), RunError> {
     let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
     let app = match arguments.role {
@@ -81,9 +81,11 @@ async fn run_remote(
     let result = tokio::select! {
         result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
         error = mailer.failed() => Err(RunError::Outbox(error)),
-        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
+        signal = signal => {
+            let signal = signal?;
+            if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) }
+        }
     };
-    mailer.shut_down();
     app.stop().await;
     if !is_worker {
         summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print)?;

@@ -94,11 +94,9 @@ impl Reader {
     pub(crate) async fn open(app: &Application, input: Input) -> Result<Self, RunError> {
         let orders: JmsTemplate = app.bean("order_template")?;
         let cursor: JmsTemplate = app.bean("cursor_template")?;
-        let connection =
-            cursor.connection_factory().create_connection().await.map_err(TemplateError::from)?;
-        connection.start().map_err(TemplateError::from)?;
-        let session = connection.create_session(AcknowledgeMode::Transacted).await;
-        let session = session.map_err(TemplateError::from)?;
+        let connection = cursor.connection_factory().create_connection().await?;
+        connection.start()?;
+        let session = connection.create_session(AcknowledgeMode::Transacted).await?;
         let mut reader = Self { input, sent: 0, session, orders, cursor };
 
         let is_new = QueueStats::now(app, "cursor")?.counts.pending == 0;
@@ -124,7 +122,7 @@ impl Reader {
     pub(crate) async fn publish(mut self) -> Result<(), RunError> {
         loop {
             with_session(self.session.clone(), self.send_batch()).await?;
-            self.session.commit().await.map_err(TemplateError::from)?;
+            self.session.commit().await?;
             if self.sent == self.input.orders() {
                 return Ok(());
             }

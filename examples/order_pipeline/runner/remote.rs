@@ -83,15 +83,10 @@ async fn collect(
         connection.create_session(AcknowledgeMode::Auto).await?.create_consumer(&queue).await
     };
     let stalled = || RunError::NoOutcomes { stall_timeout };
-    let consumer =
-        timeout(stall_timeout, subscribe).await.map_err(|_| stalled())?.map_err(TemplateError::from)?;
+    let consumer = timeout(stall_timeout, subscribe).await.map_err(|_| stalled())??;
     let (started_at, mut completed) = (Instant::now(), HashSet::new());
     while !summary.is_balanced() {
-        let report = consumer
-            .receive_timeout(stall_timeout)
-            .await
-            .map_err(TemplateError::from)?
-            .ok_or_else(stalled)?;
+        let report = consumer.receive_timeout(stall_timeout).await?.ok_or_else(stalled)?;
         let Some(order) = report.headers().correlation_id.clone().filter(|id| id.starts_with(prefix)) else {
             continue;
         };

@@ -19,7 +19,7 @@ use futures_core::future::BoxFuture;
 
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
-pub use run::ShutdownSignal;
+pub use run::{ShutdownSignal, termination_signal};
 
 use super::embedded::EmbeddedBroker;
 use super::{Error, PlannedListener, ValidationReport};

@@ -24,6 +24,33 @@ impl Future for ShutdownSignal {
     }
 }
 
+/// Installs handlers for Ctrl-C and SIGTERM, and returns a future that yields the name of the first signal.
+///
+/// Use it in a program that stops the application itself, such as a batch job that prints a report first. A service
+/// calls [`Application::run_until_shutdown`] instead. The handlers stay installed after the future is dropped, so these
+/// signals no longer end the process.
+///
+/// ```no_run
+/// use corriere::application::termination_signal;
+/// use corriere::prelude::*;
+///
+/// #[corriere::main]
+/// async fn main() -> Result<(), Error> {
+///     let signal = termination_signal()?;
+///     let app = Application::start().await?;
+///     println!("interrupted by {}", signal.await?);
+///     app.stop().await;
+///     Ok(())
+/// }
+/// ```
+///
+/// # Errors
+/// This function or its future returns [`Error::Signals`] if the handlers cannot be installed.
+pub fn termination_signal() -> Result<impl Future<Output = Result<&'static str, Error>>, Error> {
+    let mut signals = Signals::listen()?;
+    Ok(async move { signals.next().await })
+}
+
 impl Application {
     /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
     /// [`Application::stop`]. If the program also serves requests, use [`Application::run_with`] instead.
