@@ -3,6 +3,8 @@
 mod messages;
 mod saga;
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -8,7 +8,7 @@ use crate::messages::{
 };
 
 #[derive(Serialize, Deserialize)]
-enum Checkout {
+pub(crate) enum Checkout {
     Reserving(Order),
     Paying(Order),
     Shipping(Order),

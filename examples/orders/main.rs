@@ -4,6 +4,9 @@
 //! The service runs until you press Ctrl-C. With `--once`, it exits after sending the first confirmation
 //! e-mail.
 
+#[cfg(all(test, feature = "testing"))]
+mod tests;
+
 use std::sync::Arc;
 
 use corriere::prelude::*;

@@ -124,10 +124,9 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         Lint::CrateBudget => dependencies::check_budget(workspace)?,
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
+            let features = "corriere-examples/protocols,corriere-examples/testing";
             workspace
-                .cargo(
-                    "clippy --workspace --all-targets --features corriere-examples/protocols -- -D warnings",
-                )
+                .cargo(&format!("clippy --workspace --all-targets --features {features} -- -D warnings"))
                 .run()?;
             // The workspace has all features. These two builds have each of the main ones without the others.
             check_feature_sets(workspace, &["embedded", "openwire,postgres"])?;

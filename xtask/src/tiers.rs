@@ -51,6 +51,7 @@ impl Tier {
         match self {
             Self::Basic => {
                 flags.push("--no-default-features".to_owned());
+                flags.push("--features=corriere-examples/testing".to_owned());
                 flags.extend(BASIC_PACKAGES.iter().map(|name| format!("--package={name}")));
             }
             Self::Extended => {
