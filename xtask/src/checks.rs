@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{cycles, dependencies, source};
+use crate::{api, cycles, dependencies, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct TestOptions {
@@ -58,7 +58,8 @@ enum Lint {
     SharedBuild,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
-    /// Check that the API documentation builds without warnings.
+    /// Check that the API documentation builds without warnings, that its examples import only the facade, and
+    /// that its signatures match their snapshot.
     Docs,
 }
 
@@ -133,6 +134,7 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         }
         Lint::Docs => {
             workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
+            api::check(workspace)?;
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! Development tasks, run as `cargo xtask <COMMAND>`.
 
+mod api;
 mod book;
 mod checks;
 mod cycles;
