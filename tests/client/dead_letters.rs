@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::Auto;
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::provider::Cause;
 use corriere_core::{Consumer, Delivery, Message, Release, SendOptions};
 
 use crate::support::{TestBroker, next, or_timeout, queue};

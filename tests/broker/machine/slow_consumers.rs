@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::{AckKind, Credit, Event};
 
 use super::harness::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Input;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
-use corriere_core::{ProducerId, RedeliveryPolicy, SessionId, TransactionId};
+use corriere_core::{ProducerId, SessionId, TransactionId};
 use corriere_store::StoreError;
 
 use super::harness::*;

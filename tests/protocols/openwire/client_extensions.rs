@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::RedeliveryOverrides;
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::provider::Cause;
 use corriere_openwire::Structure;
 use corriere_openwire::extensions::{self, ConsumerExtensions, RedeliveryRequest};
 use corriere_openwire::negotiation::WireFormatOptions;

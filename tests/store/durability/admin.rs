@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::{OperationCounts, WaitReason, all};
 use corriere_core::AcknowledgeMode::Client;
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::provider::Cause;
 use corriere_core::{Message, Priority, Release, SendOptions};
 
 use crate::durability::support::{

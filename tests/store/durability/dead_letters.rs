@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::provider::Cause;
 use corriere_core::{Delivery, Message, Release, SendOptions};
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_broker::all;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::provider::{Cause, CauseKind, ProviderError};
+use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{ConnectionFactory, Destination, Error, Message, Release, SendOptions, Session};
 
 use crate::durability::support::{
