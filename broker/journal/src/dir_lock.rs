@@ -6,6 +6,8 @@
 //! | The file `lock`, which names its holder | Other machines, also while the store is being created |
 //! | The checkpoint | Other machines after `lock` has been deleted, because no store opens without its checkpoint |
 //!
+//! Windows cannot lock a directory, but there nobody can delete or replace `lock` while it is held.
+//!
 //! No lock helps if the directory is renamed, or is replaced with a copy that another process then opens. The store
 //! therefore checks that its open files are still in place before it confirms a write, and before it creates,
 //! renames or deletes a file. It fails if they are not.

@@ -1,74 +1,27 @@
 //! The `FileSystem` implementation backed by the operating system.
 
-use std::fs::{self, DirBuilder, File, FileType, Metadata, OpenOptions, TryLockError};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::{self, File, FileType, Metadata, OpenOptions};
+use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
+use super::platform::{self, PathCheck};
 use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
-const DIRECTORY_MODE: u32 = 0o700;
-const FILE_MODE: u32 = 0o600;
-
-/// A [`FileSystem`] backed by the operating system. Only their owner can access the files and directories that it
-/// creates.
+/// A [`FileSystem`] backed by the operating system. On Unix, only their owner can access the files and directories
+/// that it creates. On Windows, they inherit the permissions of their parent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Disk;
 
 #[derive(Debug)]
 struct DiskFile {
     file: File,
-    last_seen: Mutex<Option<Sighting>>,
-}
-
-/// Where [`DataFile::is_at`] last found a file.
-///
-/// The journal checks its active segment at every commit. After a `stat` of that file, Linux gives the next write a
-/// new timestamp, which can add an inode write to the fsync. A file cannot leave a directory without changing the
-/// directory's timestamp, so the directory is checked instead.
-#[derive(Debug)]
-struct Sighting {
-    path: PathBuf,
-    /// The device, the inode number and the change time of the directory.
-    directory: (u64, u64, i64, i64),
-    first_seen: Instant,
-    /// Whether the file was still there after the file system's clock had advanced, so that any later change
-    /// gives the directory another timestamp.
-    is_settled: bool,
+    path_check: PathCheck,
 }
 
 impl DiskFile {
     fn new(file: File) -> Arc<Self> {
-        Arc::new(Self { file, last_seen: Mutex::new(None) })
-    }
-
-    fn find(&self, path: &Path) -> io::Result<bool> {
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let parent = fs::metadata(parent.unwrap_or(Path::new(".")))?;
-        let directory = (parent.dev(), parent.ino(), parent.ctime(), parent.ctime_nsec());
-        let mut last_seen = self.last_seen.lock();
-        let known = last_seen.take().filter(|it| it.directory == directory && it.path == path);
-        let mut sighting = known.unwrap_or_else(|| Sighting {
-            path: path.to_owned(),
-            directory,
-            first_seen: Instant::now(),
-            is_settled: false,
-        });
-        if !sighting.is_settled {
-            // Some file systems keep only whole seconds.
-            let clock_tick = Duration::from_millis(if parent.ctime_nsec() == 0 { 2_000 } else { 20 });
-            sighting.is_settled = sighting.first_seen.elapsed() >= clock_tick;
-            let (existing, this) = (fs::metadata(path)?, self.file.metadata()?);
-            if (existing.dev(), existing.ino()) != (this.dev(), this.ino()) {
-                return Ok(false);
-            }
-        }
-        *last_seen = Some(sighting);
-        Ok(true)
+        Arc::new(Self { file, path_check: PathCheck::default() })
     }
 }
 
@@ -80,11 +33,7 @@ impl FileSystem for Disk {
         let missing =
             path.ancestors().take_while(|ancestor| !ancestor.as_os_str().is_empty() && !ancestor.is_dir());
         let created: Vec<&Path> = missing.collect();
-        DirBuilder::new()
-            .recursive(true)
-            .mode(DIRECTORY_MODE)
-            .create(path)
-            .map_err(|error| non_directory_error(path).unwrap_or(error))?;
+        platform::create_directories(path).map_err(|error| non_directory_error(path).unwrap_or(error))?;
         for directory in created {
             let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
             self.sync_directory(parent.unwrap_or(Path::new(".")))?;
@@ -111,8 +60,8 @@ impl FileSystem for Disk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DataFile>> {
         check_is_file(path)?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(mode != OpenMode::ReadOnly).mode(FILE_MODE);
+        let mut options = platform::open_options();
+        options.read(true).write(mode != OpenMode::ReadOnly);
         match mode {
             OpenMode::Existing | OpenMode::ReadOnly => {}
             OpenMode::CreateNew => drop(options.create_new(true)),
@@ -134,20 +83,14 @@ impl FileSystem for Disk {
     }
 
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
-        File::open(directory)?.sync_all()
+        platform::sync_directory(directory)
     }
 
     fn lock(&self, path: &Path, holder: &str) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
         // Do not truncate before locking: the contents identify the current holder.
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(FILE_MODE)
-            .open(path)?;
-        let mut file = try_lock(file)?;
+        let mut file =
+            open_locked(path, platform::open_options().read(true).write(true).create(true).truncate(false))?;
         file.set_len(0)?;
         match file.write_all(holder.as_bytes()) {
             // The text only improves an error message, so a full disk must not prevent a restart.
@@ -159,12 +102,12 @@ impl FileSystem for Disk {
 
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
-        Ok(Box::new(DiskLock(DiskFile::new(try_lock(File::open(path)?)?))))
+        Ok(Box::new(DiskLock(DiskFile::new(open_locked(path, OpenOptions::new().read(true))?))))
     }
 
     fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        // The trailing `.` makes the call fail for a pipe, which would block it.
-        match DiskFile::new(File::open(directory.join("."))?).try_lock() {
+        let Some(directory) = platform::open_lockable_directory(directory)? else { return Ok(None) };
+        match DiskFile::new(directory).try_lock() {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
             // File systems report the missing support with many different errors.
             result => Ok(result.ok()),
@@ -181,15 +124,14 @@ impl Drop for DiskLock {
     }
 }
 
-fn try_lock(mut file: File) -> Result<File, LockError> {
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            let mut holder = String::new();
-            file.read_to_string(&mut holder)?;
+fn open_locked(path: &Path, options: &mut OpenOptions) -> Result<File, LockError> {
+    match platform::open_locked(path, options) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            // A mandatory lock, as on SMB, hides the text. A standby must still learn that the lock is held.
+            let holder = fs::read_to_string(path).unwrap_or_else(|_| "another process".to_owned());
             Err(LockError::Held { holder })
         }
-        Err(TryLockError::Error(error)) => Err(error.into()),
+        result => Ok(result?),
     }
 }
 
@@ -198,7 +140,9 @@ fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
     let mut entries = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        entries.push((entry.file_name().to_string_lossy().into_owned(), entry.metadata()?));
+        // On NTFS, the entry's own metadata has an outdated length while the file is open.
+        let metadata = fs::symlink_metadata(entry.path())?;
+        entries.push((entry.file_name().to_string_lossy().into_owned(), metadata));
     }
     entries.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
     Ok(entries)
@@ -237,7 +181,6 @@ fn describe_file_type(kind: FileType) -> &'static str {
     }
 }
 
-#[cfg(unix)]
 impl DataFile for DiskFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
@@ -248,11 +191,11 @@ impl DataFile for DiskFile {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        std::os::unix::fs::FileExt::read_exact_at(&self.file, buffer, offset)
+        platform::read_exact_at(&self.file, buffer, offset)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        std::os::unix::fs::FileExt::write_all_at(&self.file, bytes, offset)
+        platform::write_all_at(&self.file, bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -260,7 +203,7 @@ impl DataFile for DiskFile {
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        match self.find(path) {
+        match self.path_check.is_at(&self.file, path) {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Ok(false)
             }

@@ -2,6 +2,7 @@
 //! tests.
 
 mod disk;
+mod platform;
 #[cfg(any(test, feature = "testing"))]
 mod sim;
 #[cfg(test)]
@@ -145,7 +146,7 @@ pub trait DataFile: Debug + Send + Sync {
     /// Returns the underlying I/O error. A missing path is not an error.
     fn is_at(&self, path: &Path) -> io::Result<bool>;
 
-    /// Locks the file through this handle. SMB denies all other handles access to a locked file.
+    /// Locks the file through this handle. Windows and SMB deny all other handles access to a locked file.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::WouldBlock`] if the file is already locked, or the underlying I/O error.
@@ -197,6 +198,20 @@ pub enum LockError {
     Io(#[from] io::Error),
 }
 
+/// The identity of a file on the disk. A file that replaces an open one has a different identity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId((u64, u64));
+
+impl FileId {
+    /// Identifies the file at `path`, without affecting its locks.
+    ///
+    /// # Errors
+    /// Returns the underlying I/O error.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        platform::identity(path).map(Self)
+    }
+}
+
 /// Returns `true` if `error` indicates a full disk or an exceeded quota. The caller can recover from such an
 /// error if the failed operation wrote no data.
 pub fn is_full(error: &io::Error) -> bool {
@@ -206,7 +221,7 @@ pub fn is_full(error: &io::Error) -> bool {
 /// Returns `true` if `error` indicates too many open files in the process or system. In that case, the failed
 /// operation had no effect and can be retried.
 pub fn is_out_of_handles(error: &io::Error) -> bool {
-    // `EMFILE` and `ENFILE` have no `ErrorKind`.
+    // `EMFILE` and `ENFILE` have no `ErrorKind`. Windows has no comparable limit.
     cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24))
 }
 

@@ -47,6 +47,19 @@ fn special_files_are_rejected() {
     }
 }
 
+#[cfg(windows)]
+#[test]
+fn locked_file_cannot_be_deleted_or_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let (lock, copy) = (directory.path().join("lock"), directory.path().join("copy"));
+    let _guard = Disk.lock(&lock, "the first").unwrap();
+    std::fs::write(&copy, "").unwrap();
+    assert!(Disk.remove(&lock).is_err());
+    assert!(Disk.rename(&copy, &lock).is_err());
+    assert!(Disk.rename(&lock, &copy).is_err());
+    assert_eq!(holder(Disk.lock(&lock, "another")), "the first");
+}
+
 /// Runs a fixed sequence of operations and returns the result of each.
 fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     let mut steps = Vec::new();
@@ -140,11 +153,14 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     drop(guard);
     let guard = files.lock_read_only(&lock).unwrap();
     step(holder(files.lock(&lock, "another")));
-    files.remove(&lock).unwrap();
-    let next = files.lock(&lock, "the next one").unwrap();
-    drop(guard);
-    step(holder(files.lock(&lock, "another")));
-    drop(next);
+    if cfg!(unix) {
+        files.remove(&lock).unwrap();
+        let _next = files.lock(&lock, "the next one").unwrap();
+        drop(guard);
+        step(holder(files.lock(&lock, "another")));
+    } else {
+        drop(guard);
+    }
     step(holder(files.lock(&lock, "another")));
     step(outcome(files.list(&data)));
     step(bytes(&*files.open(&lock, OpenMode::Existing).unwrap(), 0));

@@ -56,6 +56,7 @@ fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows refuses to delete the lock file")]
 fn store_has_one_writer_whatever_is_deleted_or_replaced() {
     let (first, second, neither) = ((false, true), (true, false), (false, false));
     for (command, expected) in [
@@ -115,6 +116,7 @@ fn store_fails_if_the_checkpoint_file_is_replaced_with_a_copy() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows refuses to delete the lock file")]
 fn idle_store_detects_removed_directory() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("broker");

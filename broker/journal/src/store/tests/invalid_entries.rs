@@ -116,6 +116,7 @@ fn open_fails_if_the_data_directory_is_read_only() {
     assert!(denied.contains("give this process read and write access"), "{denied}");
 }
 
+#[cfg(unix)]
 #[test]
 fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
     type CreateEntry = fn(&Path);

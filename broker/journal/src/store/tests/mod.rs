@@ -6,6 +6,7 @@ mod dir_lock;
 mod disk_full;
 mod draining;
 mod failures;
+#[cfg(unix)]
 mod fd_limit;
 mod invalid_entries;
 mod limit;
