@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -43,6 +43,10 @@ impl DataSource {
     pub fn from_url(url: &str) -> Result<Self, SqlError> {
         const HINT: &str = "percent-encode special characters in the user name and password";
         let dialect = Dialect::from_url(url)?;
+        if dialect == Dialect::Sqlite && has_slash_before_drive(url) {
+            let reason = "put no slash before a drive letter, as in `sqlite:C:/data/shop.db`";
+            return Err(SqlError::InvalidUrl(reason.to_owned()));
+        }
         let mut options: AnyConnectOptions =
             url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
         let parsed = &mut options.database_url;
@@ -80,7 +84,7 @@ impl DataSource {
             if self.dialect != Dialect::Sqlite {
                 return self.options.connect().await;
             }
-            if let Some(directory) = Path::new(sqlite_path(self.options.database_url.as_str())).parent() {
+            if let Some(directory) = self.sqlite_file().parent() {
                 let mut builder = fs::DirBuilder::new();
                 #[cfg(unix)]
                 std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
@@ -116,14 +120,20 @@ impl DataSource {
         }
     }
 
+    /// Returns the path in a SQLite URL, decoded as the driver decodes it.
+    fn sqlite_file(&self) -> PathBuf {
+        let encoded = sqlite_path(self.options.database_url.as_str());
+        percent_decode_str(encoded).decode_utf8_lossy().into_owned().into()
+    }
+
     /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
     /// a database server.
     pub(crate) fn sqlite_files(&self) -> Vec<PathBuf> {
         if self.dialect != Dialect::Sqlite {
             return Vec::new();
         }
-        let path = percent_decode_str(sqlite_path(self.options.database_url.as_str())).decode_utf8_lossy();
-        let (Ok(database), Ok(resolved)) = (std::path::absolute(&*path), fs::canonicalize(&*path)) else {
+        let path = self.sqlite_file();
+        let (Ok(database), Ok(resolved)) = (std::path::absolute(&path), fs::canonicalize(&path)) else {
             return Vec::new();
         };
         // SQLite puts the other files next to the target of a symbolic link.
@@ -177,6 +187,13 @@ fn sqlite_path(url: &str) -> &str {
     path.split_once('?').map_or(path, |(path, _)| path)
 }
 
+/// Detects `sqlite://C:/shop.db`, in which the URL parser takes the drive for a host. The database would silently
+/// be created in a directory named `C`.
+fn has_slash_before_drive(url: &str) -> bool {
+    let Some(path) = url.strip_prefix("sqlite:/") else { return false };
+    matches!(path.trim_start_matches('/').as_bytes(), [drive, b':', ..] if drive.is_ascii_alphabetic())
+}
+
 impl fmt::Display for DataSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut url = self.options.database_url.clone();
@@ -203,6 +220,19 @@ mod tests {
         DataSource::from_url(url).unwrap();
         let error = DataSource::from_url(&format!("{url}&currentSchema=orders")).unwrap_err();
         assert!(error.to_string().contains("option number 3 is unknown"), "{error}");
+    }
+
+    #[cfg(feature = "sqlite")]
+    #[test]
+    fn sqlite_url_keeps_its_path_or_is_rejected() {
+        for path in [r"C:\Users\José Díaz\shop.db", "C:/data/shop.db", "/Users/José Díaz/shop.db"] {
+            let source = DataSource::from_url(&format!("sqlite:{path}")).unwrap();
+            assert_eq!(source.sqlite_file().to_str(), Some(path));
+        }
+        for url in ["sqlite://C:/shop.db", "sqlite:///C:/shop.db", r"sqlite://C:\shop.db"] {
+            let error = DataSource::from_url(url).unwrap_err().to_string();
+            assert!(error.contains("drive letter"), "{error}");
+        }
     }
 
     #[test]

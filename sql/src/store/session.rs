@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::io;
 use std::mem::take;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
-use std::{fs, io};
 
+use corriere_store::fs::FileId;
 use futures_util::TryStreamExt;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row as _};
@@ -42,8 +42,8 @@ pub(super) struct Session {
     /// The operation as it appears in error messages, such as `read from`.
     operation: &'static str,
     connection: Option<AnyConnection>,
-    /// The files of an SQLite database that `connection` has open, each with its [`identity`].
-    files: Vec<(PathBuf, (u64, u64))>,
+    /// The files of an SQLite database that `connection` has open.
+    files: Vec<(PathBuf, FileId)>,
 }
 
 impl Session {
@@ -83,7 +83,7 @@ impl Session {
     /// old file, while another broker could open the new one.
     pub(super) fn check_files(&self) -> Result<()> {
         for (path, opened) in &self.files {
-            let is_gone = match identity(path) {
+            let is_gone = match FileId::of(path) {
                 Ok(current) => current != *opened,
                 Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
             };
@@ -115,7 +115,7 @@ impl Session {
                 Some(connection) => connection,
                 None => {
                     let connection = Box::pin(self.connect()).await?;
-                    let identify = |path: PathBuf| identity(&path).ok().map(|identity| (path, identity));
+                    let identify = |path: PathBuf| FileId::of(&path).ok().map(|id| (path, id));
                     self.files = self.source.sqlite_files().into_iter().filter_map(identify).collect();
                     connection
                 }
@@ -208,11 +208,6 @@ impl Session {
         }
         Ok(())
     }
-}
-
-/// Returns the device and inode numbers of a file.
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
-    fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// Returns the SQL condition `id IN (...)` for `ids`.
