@@ -327,7 +327,7 @@ impl ApplicationBuilder {
         let (standby_entered, mut signals) = (CancellationToken::new(), None);
         let signal = async {
             standby_entered.cancelled().await;
-            signals.insert(Signals::listen()?).next().await
+            Ok::<_, Error>(signals.insert(Signals::listen()?).next().await)
         };
         let app = tokio::select! {
             biased;

@@ -54,6 +54,7 @@ pub fn termination_signal() -> Result<impl Future<Output = Result<&'static str, 
 impl Application {
     /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
     /// [`Application::stop`]. If the program also serves requests, use [`Application::run_with`] instead.
+    /// On Windows, Ctrl-Break takes the place of SIGTERM.
     ///
     /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within 500 ms is
     /// ignored, because some supervisors signal both the process and its process group. Cancelling the
@@ -113,7 +114,7 @@ impl Application {
         let mut service = Box::pin(service(ShutdownSignal(shutdown)).into_future());
         let mut result = None;
         tokio::select! {
-            signal = signals.next() => tracing::info!("received {}; stopping the {subject}", signal?),
+            signal = signals.next() => tracing::info!("received {signal}; stopping the {subject}"),
             () = failure.wait() => tracing::error!("the broker failed; shutting down"),
             returned = &mut service => result = Some(returned),
         }
@@ -136,7 +137,7 @@ impl Application {
         };
         tokio::select! {
             result = stop => result,
-            second = signals.next() => second.and(Err(Error::Interrupted)),
+            _ = signals.next() => Err(Error::Interrupted),
         }
     }
 }

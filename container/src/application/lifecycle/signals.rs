@@ -42,6 +42,9 @@ pub(super) struct Signals {
 
 #[cfg(unix)]
 impl Signals {
+    const INTERRUPT: &str = "SIGINT";
+    const TERMINATE: &str = "SIGTERM";
+
     /// Installs handlers for SIGINT and SIGTERM, so that these signals no longer kill the process.
     pub(super) fn listen() -> Result<Self, Error> {
         use tokio::signal::unix::{SignalKind, signal};
@@ -52,41 +55,42 @@ impl Signals {
             requests: Requests::default(),
         })
     }
-
-    /// Waits for the next non-duplicate signal and returns its name. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<&'static str, Error> {
-        loop {
-            let signal = tokio::select! {
-                _ = self.interrupt.recv() => "SIGINT",
-                _ = self.terminate.recv() => "SIGTERM",
-            };
-            if self.requests.is_new(signal, Instant::now()) {
-                return Ok(signal);
-            }
-        }
-    }
 }
 
-/// Listens for Ctrl-C.
-#[cfg(not(unix))]
-#[derive(Debug, Default)]
+/// Listens for Ctrl-C and for Ctrl-Break, which is what a parent process can send to one child.
+#[cfg(windows)]
+#[derive(Debug)]
 pub(super) struct Signals {
+    interrupt: tokio::signal::windows::CtrlC,
+    terminate: tokio::signal::windows::CtrlBreak,
     requests: Requests,
 }
 
-#[cfg(not(unix))]
+#[cfg(windows)]
 impl Signals {
-    pub(super) fn listen() -> Result<Self, Error> {
-        Ok(Self::default())
-    }
+    const INTERRUPT: &str = "Ctrl-C";
+    const TERMINATE: &str = "Ctrl-Break";
 
-    /// Waits for the next shutdown signal and returns its name. Ignores a repeat of the same signal within
-    /// `DEBOUNCE_WINDOW`.
-    pub(super) async fn next(&mut self) -> Result<&'static str, Error> {
+    /// Installs handlers for both events, so that they no longer kill the process.
+    pub(super) fn listen() -> Result<Self, Error> {
+        Ok(Self {
+            interrupt: tokio::signal::windows::ctrl_c().map_err(Error::Signals)?,
+            terminate: tokio::signal::windows::ctrl_break().map_err(Error::Signals)?,
+            requests: Requests::default(),
+        })
+    }
+}
+
+impl Signals {
+    /// Waits for the next non-duplicate signal and returns its name. Cancel safe.
+    pub(super) async fn next(&mut self) -> &'static str {
         loop {
-            tokio::signal::ctrl_c().await.map_err(Error::Signals)?;
-            if self.requests.is_new("Ctrl-C", Instant::now()) {
-                return Ok("Ctrl-C");
+            let signal = tokio::select! {
+                _ = self.interrupt.recv() => Self::INTERRUPT,
+                _ = self.terminate.recv() => Self::TERMINATE,
+            };
+            if self.requests.is_new(signal, Instant::now()) {
+                return signal;
             }
         }
     }
