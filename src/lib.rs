@@ -40,6 +40,9 @@
 //! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 
+// Labels each optional item with its Cargo feature.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 // These files list the supported API, item by item. Whatever else the other crates make public is internal. A type
 // in the signature of a listed item must be listed too, unless that member is `#[doc(hidden)]`.
 

@@ -23,7 +23,7 @@ fn exports(source: &str, root: Module) -> Result<Vec<String>, String> {
             conditions = format!("{conditions} {line}");
             continue;
         }
-        if line.is_empty() || line.starts_with("//") || line.starts_with("#[") {
+        if line.is_empty() || line.starts_with("//") || line.starts_with('#') {
             continue;
         }
         if line == "}" {
