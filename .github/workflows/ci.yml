@@ -32,3 +32,25 @@ jobs:
           init-shell: none
       - run: rustup component add clippy rustfmt
       - run: .ci/run
+
+  # What a developer's machine needs: the file operations, the demo with a restart, and a saga on SQLite.
+  desktop:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-2025, macos-15]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    env:
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - run: cargo check --locked -p corriere --features testing,postgres,mysql,sqlite
+      - run: cargo test --locked --no-fail-fast -p corriere-store -p corriere-journal --lib
+      - run: cargo run --locked --example order_pipeline -- --data data
+      - name: Recover the demo's data directory
+        run: cargo run --locked --example order_pipeline -- --data data
+      - run: cargo run --locked -p checkout -- examples/order_pipeline/sample

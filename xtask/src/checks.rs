@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{api, cycles, dependencies, source};
+use crate::{api, cycles, dependencies, platforms, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct TestOptions {
@@ -58,6 +58,8 @@ enum Lint {
     SharedBuild,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
+    /// Run Clippy on the default features and the test kit for Windows. Installs its standard library.
+    Windows,
     /// Check that the API documentation builds without warnings, that its examples import only the facade, and
     /// that its signatures match their snapshot.
     Docs,
@@ -129,9 +131,10 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
             workspace
                 .cargo(&format!("clippy --workspace --all-targets --features {features} -- -D warnings"))
                 .run()?;
-            // The workspace has all features. These two builds have each of the main ones without the others.
-            check_feature_sets(workspace, &["embedded", "openwire,postgres"])?;
+            // The workspace has all features. This build lacks the broker, and the one for Windows lacks SQL.
+            check_feature_sets(workspace, &["openwire,postgres"])?;
         }
+        Lint::Windows => platforms::check(workspace, platforms::WINDOWS)?,
         Lint::Docs => {
             workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
             api::check(workspace)?;

@@ -9,6 +9,8 @@ mod dependencies;
 mod dist;
 mod interop;
 mod modules;
+mod package;
+mod platforms;
 mod programs;
 mod soak;
 mod source;
@@ -41,6 +43,8 @@ enum Task {
     Book,
     /// Build the server, and package it as an archive and a Debian package.
     Dist(dist::Options),
+    /// Package the crates, and type-check a new project against the packages. `soak` does this too.
+    Package,
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
@@ -70,6 +74,7 @@ fn run(task: Task) -> Result<()> {
         Task::Deny => deny::run(&workspace),
         Task::Book => book::run(&workspace),
         Task::Dist(options) => dist::run(&workspace, &options),
+        Task::Package => package::run(&workspace),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }

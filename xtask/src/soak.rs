@@ -6,9 +6,9 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use crate::checks;
 use crate::interop::{self, CHAOS_SECONDS_VAR};
 use crate::workspace::Workspace;
+use crate::{checks, package, platforms};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
@@ -56,8 +56,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     if cluster_faults > 0 {
         interop::install_java_client(&workspace.shell)?;
     }
-    checks::check_feature_sets(workspace, &["", "embedded,oidc", "embedded,ldap"])?;
+    checks::check_feature_sets(workspace, &["", "embedded", "embedded,oidc", "embedded,ldap"])?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
+    platforms::check(workspace, platforms::MACOS)?;
+    package::run(workspace)?;
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();
