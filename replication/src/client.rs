@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::network::{Change, Dialer, Report, Request};
-use crate::{ClusterStatus, Error, Member, Tls};
+use crate::{ClusterStatus, Condition, Error, Member, Tls};
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +35,8 @@ impl ClusterClient {
         Self { addresses, dialer: Dialer { name: String::new(), tls, faults: None } }
     }
 
-    /// Returns the leader's view of the cluster, or another member's view if there is no leader.
+    /// Returns the leader's view of the cluster, or another member's view if there is no leader. The condition is
+    /// that of the best-informed member among this client's addresses.
     ///
     /// # Errors
     /// Fails if no member answers.
@@ -43,7 +44,15 @@ impl ClusterClient {
         let best = self.best_report().await?;
         Ok(match &best.leader {
             Some(leader) if !best.status.is_leader => {
-                self.report(&leader.address).await.unwrap_or(best).status
+                let Ok(Report { mut status, .. }) = self.report(&leader.address).await else {
+                    return Ok(best.status);
+                };
+                // A member that has just restarted knows better than the leader that it has not caught up.
+                status.condition = match best.status.condition {
+                    own @ (Condition::NoLeader | Condition::CatchingUp) => own,
+                    Condition::Degraded | Condition::Complete => status.condition_of(&best.status.node),
+                };
+                status
             }
             _ => best.status,
         })

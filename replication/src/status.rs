@@ -13,15 +13,58 @@ use crate::types::{Metrics, NodeId};
 pub struct ClusterStatus {
     /// The name of the member that reports.
     pub node: String,
-    /// Whether that member is the leader and has a majority. Only then does it know the state of the others.
+    /// Whether that member is the leader, has a majority and is not stalled. Only then does it know the state of the
+    /// others.
     pub is_leader: bool,
+    /// Whether that member has caught up, and whether the others have.
+    pub condition: Condition,
     /// The Raft term, which grows with each election.
     pub term: u64,
     /// The number of log entries that the member has applied.
     pub applied: u64,
-    /// The members, sorted by name. A member that lost its data is listed twice until it has caught up. The list
-    /// is empty until the reporting member has joined.
+    /// The number of entries in the member's log that it has not applied yet.
+    pub pending: u64,
+    /// The members, sorted by name. The list is empty until the reporting member has joined.
     pub members: Vec<MemberStatus>,
+}
+
+impl ClusterStatus {
+    /// Returns the leader, unless the condition is [`Condition::NoLeader`].
+    #[must_use]
+    pub fn leader(&self) -> Option<&MemberStatus> {
+        if self.condition == Condition::NoLeader {
+            return None;
+        }
+        self.members.iter().find(|member| member.role == Role::Leader)
+    }
+
+    /// Returns the condition of the member `name`, given that this status comes from its leader.
+    pub(crate) fn condition_of(&self, name: &str) -> Condition {
+        if !self.is_leader {
+            Condition::NoLeader
+        } else if !self.members.iter().any(|member| member.name == name && member.is_caught_up) {
+            Condition::CatchingUp
+        } else if !self.members.iter().all(|member| member.is_caught_up) {
+            Condition::Degraded
+        } else {
+            Condition::Complete
+        }
+    }
+}
+
+/// The condition of a member and its cluster, ordered from worst to best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    /// The member is not in contact with a leader that makes progress.
+    #[default]
+    NoLeader,
+    /// The member has a leader, but lacks entries or does not vote yet.
+    CatchingUp,
+    /// The member has caught up, but another one has not.
+    Degraded,
+    /// All members have caught up. If there are at least three, the cluster continues without any one of them.
+    Complete,
 }
 
 /// One member in a [`ClusterStatus`].
@@ -35,6 +78,8 @@ pub struct MemberStatus {
     pub role: Role,
     /// Whether the member is the one that reports, or has answered it recently.
     pub is_up: bool,
+    /// Whether the member is up, votes, and has the entries that were committed a second ago. Only the leader knows it.
+    pub is_caught_up: bool,
     /// The number of log entries that the member lacks, if it is known.
     pub lag: Option<u64>,
 }
@@ -94,13 +139,16 @@ impl View {
         self.metrics.membership_config.voter_ids().any(|voter| voter == id)
     }
 
-    pub(crate) fn status(&self, node: &str) -> ClusterStatus {
-        let (metrics, is_leader) = (&self.metrics, self.has_majority());
+    /// Describes the cluster, except for its condition. A member has caught up if it has `expected_entries`.
+    pub(crate) fn status(&self, node: &str, is_leader: bool, expected_entries: u64) -> ClusterStatus {
+        let metrics = &self.metrics;
         let mut members = Vec::new();
         for (&id, member) in metrics.membership_config.nodes() {
+            let is_being_replaced =
+                metrics.membership_config.nodes().any(|(other, it)| *other != id && it.name == member.name);
             let role = if metrics.current_leader == Some(id) && (is_leader || id != metrics.id) {
                 Role::Leader
-            } else if self.is_voter(id) {
+            } else if self.is_voter(id) && !is_being_replaced {
                 Role::Follower
             } else {
                 Role::Learner
@@ -108,10 +156,24 @@ impl View {
             let matched = self.matched(id);
             let lag = (matched > 0).then(|| metrics.last_log_index.next_index().saturating_sub(matched));
             let (name, address) = (member.name.clone(), member.address.clone());
-            members.push(MemberStatus { name, address, role, is_up: self.is_up(id), lag });
+            let is_up = self.is_up(id);
+            let has_entries = id == metrics.id || matched >= expected_entries.max(1);
+            let is_caught_up = is_leader && is_up && has_entries && role != Role::Learner;
+            members.push(MemberStatus { name, address, role, is_up, is_caught_up, lag });
         }
-        members.sort_by(|left, right| (&left.name, left.role).cmp(&(&right.name, right.role)));
+        // While a member replaces its lost directory, Raft knows it twice. The node that responds speaks for both.
+        members.sort_by_key(|member| (member.name.clone(), member.role, !member.is_up, member.lag));
+        members.dedup_by(|second, first| second.name == first.name);
+        let pending = metrics.last_log_index.next_index().saturating_sub(metrics.last_applied.next_index());
         let (term, applied) = (metrics.current_term, metrics.last_applied.next_index());
-        ClusterStatus { node: node.to_owned(), is_leader, term, applied, members }
+        ClusterStatus {
+            node: node.to_owned(),
+            is_leader,
+            condition: Condition::NoLeader,
+            term,
+            applied,
+            pending,
+            members,
+        }
     }
 }

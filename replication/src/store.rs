@@ -233,6 +233,10 @@ impl State {
         {
             if operations.is_empty() {
                 operations = submission.operations;
+            } else if submission.operations.len() > ENTRY_BYTES {
+                // In an entry of its own, a large batch is not copied, and does not delay the earlier ones.
+                self.queue.push_front(submission);
+                break;
             } else {
                 operations.append(&mut submission.operations);
             }

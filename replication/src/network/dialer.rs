@@ -52,7 +52,7 @@ impl Dialer {
     }
 
     /// Makes one request on a connection of its own.
-    pub(crate) async fn ask<T: DeserializeOwned>(
+    pub(crate) async fn ask<T: DeserializeOwned + Send + 'static>(
         &self,
         member: &Member,
         request: &Request,
@@ -65,7 +65,7 @@ impl Dialer {
         tokio::time::timeout(timeout, exchange).await?
     }
 
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub(crate) async fn call<T: DeserializeOwned + Send + 'static>(
         &self,
         connection: &mut Connection,
         member: &Member,
@@ -76,7 +76,7 @@ impl Dialer {
         self.simulate(member).await.map(|()| reply)
     }
 
-    async fn simulate(&self, member: &Member) -> io::Result<()> {
+    pub(super) async fn simulate(&self, member: &Member) -> io::Result<()> {
         let Some(faults) = &self.faults else { return Ok(()) };
         let delay = faults.delay(&self.name, &member.name).ok_or(io::ErrorKind::NetworkUnreachable)?;
         if !delay.is_zero() {

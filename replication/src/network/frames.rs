@@ -1,14 +1,20 @@
-//! Frames: a little-endian `u32` length, a CRC32C, and a MessagePack value.
+//! Frames, each of which holds a MessagePack value.
+//!
+//! A frame travels in pieces: a little-endian `u32` length, a CRC32C, and the data. Most frames are a single piece.
+//! The receiver acknowledges each piece but the last with one byte, for which the sender waits. Both sides thus see
+//! whether a transfer advances, and a heartbeat on the same link queues behind one piece instead of a whole frame.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere_net::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
 
 use super::Reply;
+use crate::storage::offload;
 use crate::types::{decode, encode};
 
 const HEADER_BYTES: usize = 8;
@@ -16,49 +22,182 @@ const HEADER_BYTES: usize = 8;
 pub(crate) const HELLO_BYTES: u32 = 64 << 10;
 /// The size limit of later frames. One entry holds a whole write batch.
 pub(crate) const MAX_FRAME_BYTES: u32 = u32::MAX;
-/// The memory that is reserved for a frame before its data arrives, in bytes.
-const RESERVED_BYTES: u32 = 4 << 20;
+/// Set in the length of a piece that is not the last of its frame.
+const CONTINUES: u32 = 1 << 31;
+const MIN_PIECE_BYTES: usize = 4 << 10;
+/// The size of a piece while the speed of the link is unknown. It is about TCP's initial window.
+const FIRST_PIECE_BYTES: usize = 16 << 10;
+const MAX_PIECE_BYTES: usize = 4 << 20;
+/// How long a piece may occupy the link.
+const PIECE_TIME: Duration = Duration::from_millis(40);
+/// How long a measurement of the link's speed is trusted.
+const PACE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a node keeps a connection on which no request arrives.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// An encoded value, after room for the header of its first piece.
+pub(crate) struct Frame(Vec<u8>);
+
+impl Frame {
+    pub(crate) fn new(value: &impl Serialize) -> io::Result<Self> {
+        let mut frame = vec![0; HEADER_BYTES];
+        encode(&mut frame, value)?;
+        Ok(Self(frame))
+    }
+}
+
 /// A connection. It is unusable after an error, or after one of its futures was cancelled.
-pub(crate) struct Connection(BufReader<Stream>);
+pub(crate) struct Connection {
+    stream: BufReader<Stream>,
+    pace: Pace,
+    /// How long one piece may take in either direction. A whole frame has no limit. Default: [`IDLE_TIMEOUT`].
+    pub(crate) patience: Duration,
+}
 
 impl Connection {
     pub(crate) fn new(stream: Stream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        Ok(Self(BufReader::new(stream)))
+        let pace = Pace { bytes: FIRST_PIECE_BYTES, measured: Instant::now(), round_trip: Duration::MAX };
+        Ok(Self { stream: BufReader::new(stream), pace, patience: IDLE_TIMEOUT })
     }
 
     pub(crate) async fn write(&mut self, value: &impl Serialize) -> io::Result<()> {
-        let mut frame = vec![0; HEADER_BYTES];
-        encode(&mut frame, value)?;
-        let (header, body) = frame.split_at_mut(HEADER_BYTES);
-        header[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());
-        header[4..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
-        self.0.write_all(&frame).await?;
-        self.0.flush().await
+        self.write_frame(Frame::new(value)?, |_| {}).await
     }
 
-    pub(crate) async fn read<T: DeserializeOwned>(&mut self, max_bytes: u32) -> io::Result<T> {
+    /// Writes a frame. Whenever the receiver lets another piece start, calls `advance` with the offset of its end.
+    pub(crate) async fn write_frame(
+        &mut self,
+        Frame(mut frame): Frame,
+        advance: impl Fn(u64),
+    ) -> io::Result<()> {
+        let mut start = HEADER_BYTES;
+        loop {
+            let end = frame.len().min(start + self.pace.piece_bytes());
+            let is_last = end == frame.len();
+            if start > HEADER_BYTES {
+                advance(end as u64);
+            }
+            // The header overwrites data that has been sent, so that a piece needs one write and no copy.
+            let (piece, began) = (&mut frame[start - HEADER_BYTES..end], Instant::now());
+            timeout(self.patience, self.write_piece(piece, is_last)).await.map_err(|_| self.stalled())??;
+            if is_last {
+                return Ok(());
+            }
+            self.pace.adapt(began.elapsed());
+            start = end;
+        }
+    }
+
+    async fn write_piece(&mut self, piece: &mut [u8], is_last: bool) -> io::Result<()> {
+        let (header, data) = piece.split_at_mut(HEADER_BYTES);
+        let flags = if is_last { 0 } else { CONTINUES };
+        header[..4].copy_from_slice(&(data.len() as u32 | flags).to_le_bytes());
+        header[4..].copy_from_slice(&crc32c::crc32c(data).to_le_bytes());
+        self.stream.write_all(piece).await?;
+        self.stream.flush().await?;
+        if !is_last {
+            self.stream.read_u8().await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn read<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        max_bytes: u32,
+    ) -> io::Result<T> {
+        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        loop {
+            let read = timeout(self.patience, self.read_piece(max_bytes - bytes)).await;
+            let (piece, is_last) = read.map_err(|_| self.stalled())??;
+            if is_last && pieces.is_empty() {
+                return decode(&piece);
+            }
+            bytes += piece.len() as u32;
+            pieces.push(piece);
+            if is_last {
+                return offload(bytes.into(), move || decode(&join(pieces))).await;
+            }
+        }
+    }
+
+    /// Returns the data of a piece, and whether it is the last of its frame.
+    async fn read_piece(&mut self, max_bytes: u32) -> io::Result<(Vec<u8>, bool)> {
         let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
-        let (length, checksum) = (self.0.read_u32_le().await?, self.0.read_u32_le().await?);
-        if length > max_bytes {
+        let (length, checksum) = (self.stream.read_u32_le().await?, self.stream.read_u32_le().await?);
+        let (length, is_last) = ((length & !CONTINUES) as usize, length & CONTINUES == 0);
+        if length > MAX_PIECE_BYTES.min(max_bytes as usize) || (!is_last && length < MIN_PIECE_BYTES) {
             return Err(invalid("the peer does not use the replication protocol, or only one side uses TLS"));
         }
-        let mut body = Vec::with_capacity(length.min(RESERVED_BYTES) as usize);
-        if (&mut self.0).take(length.into()).read_to_end(&mut body).await? < length as usize {
+        let mut data = Vec::with_capacity(length);
+        if (&mut self.stream).take(length as u64).read_to_end(&mut data).await? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if crc32c::crc32c(&body) != checksum {
+        if !is_last {
+            self.stream.write_u8(0).await?;
+            self.stream.flush().await?;
+        }
+        if crc32c::crc32c(&data) != checksum {
             return Err(invalid("frame checksum mismatch"));
         }
-        decode(&body)
+        Ok((data, is_last))
     }
 
     /// Sends a request and returns its reply. A rejection is an error.
-    pub(crate) async fn call<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> io::Result<T> {
+    pub(crate) async fn call<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        request: &impl Serialize,
+    ) -> io::Result<T> {
         self.write(request).await?;
-        self.read::<Reply<T>>(HELLO_BYTES).await?.map_err(io::Error::other)
+        self.read_reply().await
+    }
+
+    /// Reads the reply to the request that has just been written. A rejection is an error.
+    pub(crate) async fn read_reply<T: DeserializeOwned + Send + 'static>(&mut self) -> io::Result<T> {
+        let began = Instant::now();
+        let reply = self.read::<Reply<T>>(HELLO_BYTES).await?;
+        self.pace.round_trip = self.pace.round_trip.min(began.elapsed());
+        reply.map_err(io::Error::other)
+    }
+
+    fn stalled(&self) -> io::Error {
+        io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {:?}", self.patience))
+    }
+}
+
+/// Concatenates the pieces, and frees each one as soon as it has been copied.
+fn join(pieces: Vec<Vec<u8>>) -> Vec<u8> {
+    let mut joined = Vec::with_capacity(pieces.iter().map(Vec::len).sum());
+    for piece in pieces {
+        joined.extend_from_slice(&piece);
+    }
+    joined
+}
+
+/// Chooses pieces that the link carries within [`PIECE_TIME`].
+struct Pace {
+    bytes: usize,
+    measured: Instant,
+    /// The shortest time in which the peer has answered. Distance must not be mistaken for a slow link.
+    round_trip: Duration,
+}
+
+impl Pace {
+    fn piece_bytes(&mut self) -> usize {
+        if self.measured.elapsed() > PACE_LIFETIME {
+            self.bytes = self.bytes.min(FIRST_PIECE_BYTES);
+        }
+        self.bytes
+    }
+
+    /// Records that a full piece was acknowledged after `elapsed`.
+    fn adapt(&mut self, elapsed: Duration) {
+        let occupied = elapsed.saturating_sub(self.round_trip);
+        if occupied > PIECE_TIME {
+            self.bytes = MIN_PIECE_BYTES.max(self.bytes / 2);
+        } else if occupied < PIECE_TIME / 2 {
+            self.bytes = MAX_PIECE_BYTES.min(self.bytes * 2);
+        }
+        self.measured = Instant::now();
     }
 }

@@ -6,6 +6,7 @@ mod dialer;
 mod frames;
 mod handshakes;
 mod peer;
+mod progress;
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,10 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderReque
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::dialer::{Dialer, Warnings, host};
-pub(crate) use self::frames::{Connection, HELLO_BYTES, IDLE_TIMEOUT, MAX_FRAME_BYTES};
+pub(crate) use self::frames::{Connection, Frame, HELLO_BYTES, IDLE_TIMEOUT, MAX_FRAME_BYTES};
 pub(crate) use self::handshakes::Handshakes;
 pub(crate) use self::peer::Peers;
+pub(crate) use self::progress::{Progress, patience, time_for};
 use crate::storage::Chunk;
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};
 use crate::{ClusterStatus, Member};

@@ -16,14 +16,16 @@ use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::RwLock;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
-use super::{Connection, Dialer, IDLE_TIMEOUT, Installation, RaftRequest, Request, Warnings};
+use super::{
+    Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Request, Warnings, time_for,
+};
 use crate::Member;
-use crate::storage::{Machine, SnapshotData, registers};
-use crate::types::{Lineage, NodeId, Types, Vote, entry_bytes};
+use crate::storage::{Machine, SnapshotData, offload, registers};
+use crate::types::{Lineage, LogId, NodeId, Types, Vote, entry_bytes};
 
-/// The lowest rate at which a member is expected to receive or verify data, in bytes per second.
-const MIN_BYTES_PER_SECOND: u64 = 2 << 20;
 /// The time that a member gets for the fixed work of one step of a snapshot.
 const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store is not full.
@@ -35,8 +37,10 @@ pub(crate) struct Peers {
     pub(crate) machine: Machine,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Arc<Mutex<Lineage>>,
-    /// The time that a member gets to answer a small request.
+    /// The time that a member gets to answer a small request, or to receive one piece of a large one.
     pub(crate) timeout: Duration,
+    pub(crate) election_timeout: Duration,
+    pub(crate) progress: Arc<Progress>,
     pub(crate) warnings: Arc<Warnings>,
     /// While it is set, no entries and no heartbeats are sent.
     pub(crate) is_silent: Arc<AtomicBool>,
@@ -51,40 +55,94 @@ pub(crate) struct Peer {
     /// The connection and the time of its last use. It is taken during a request, so that a cancelled request
     /// closes it.
     idle: Option<(Connection, Instant)>,
+    heartbeat: Option<Heartbeat>,
+    /// The size of the chunks of the current snapshot that the member has stored, in bytes.
+    copied_bytes: u64,
+}
+
+/// A request without entries that is under way. Its task has the connection, and returns it in a [`Peer`].
+struct Heartbeat {
+    /// The leader's vote, and the entry that it expects the member to have.
+    question: (Vote, Option<LogId>),
+    sent: Instant,
+    task: JoinHandle<io::Result<(Peer, AppendEntriesResponse<Types>)>>,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
-        Peer { peers: self.clone(), id, member: member.clone(), idle: None }
+        Peer { peers: self.clone(), id, member: member.clone(), idle: None, heartbeat: None, copied_bytes: 0 }
     }
 }
 
 impl Peer {
-    async fn call<T: DeserializeOwned>(&mut self, request: RaftRequest, timeout: Duration) -> io::Result<T> {
-        let (Peers { dialer, cluster, .. }, idle) = (&self.peers, self.idle.take());
-        let cluster = cluster.lock().clone();
-        let exchange = async {
-            let mut connection = match idle {
-                Some((connection, used)) if used.elapsed() < IDLE_TIMEOUT / 2 => connection,
-                _ => dialer.connect(&self.member.address, Some((cluster, self.id))).await?,
-            };
-            let reply = dialer.call(&mut connection, &self.member, &Request::Raft(request)).await?;
-            io::Result::Ok((connection, reply))
+    /// Makes a request, which may take any time while it advances. Each step gets `patience`, and the reply also
+    /// gets the time to process `bytes`.
+    async fn call<T: DeserializeOwned + Send + 'static>(
+        &mut self,
+        request: RaftRequest,
+        bytes: u64,
+        patience: Duration,
+    ) -> io::Result<T> {
+        let Peers { dialer, cluster, progress, .. } = &self.peers;
+        let mut connection = match self.idle.take() {
+            Some((connection, used)) if used.elapsed() < IDLE_TIMEOUT / 2 => connection,
+            _ => {
+                let target = Some((cluster.lock().clone(), self.id));
+                timeout(patience, Box::pin(dialer.connect(&self.member.address, target))).await??
+            }
         };
-        let (connection, reply) = tokio::time::timeout(timeout, exchange).await??;
+        dialer.simulate(&self.member).await?;
+        let frame = offload(bytes, move || Frame::new(&Request::Raft(request))).await?;
+        connection.patience = patience;
+        connection.write_frame(frame, |offset| progress.advance(self.id, self.copied_bytes + offset)).await?;
+        connection.patience += time_for(bytes);
+        let reply = connection.read_reply().await?;
+        dialer.simulate(&self.member).await?;
         self.idle = Some((connection, Instant::now()));
         Ok(reply)
     }
 
-    async fn rpc<T: DeserializeOwned>(
+    async fn rpc<T: DeserializeOwned + Send + 'static>(
         &mut self,
         request: RaftRequest,
         bytes: u64,
     ) -> Result<T, RPCError<Types>> {
-        let result = self.call(request, self.peers.timeout + time_for(bytes)).await;
+        let result = self.call(request, bytes, self.peers.timeout).await;
         result.map_err(|error| self.unreachable(&error).into())
+    }
+
+    /// Sends a request without entries. Raft cancels it when the next heartbeat is due, which on a busy link is too
+    /// early even to reconnect. The request therefore continues in a task, and its reply answers the next heartbeat
+    /// if that one asks the same.
+    async fn send_heartbeat(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+    ) -> io::Result<AppendEntriesResponse<Types>> {
+        let (question, election_timeout) = ((request.vote, request.prev_log_id), self.peers.election_timeout);
+        if let Some(earlier) = &mut self.heartbeat
+            && let Ok(Ok((peer, response))) = (&mut earlier.task).await
+        {
+            self.idle = peer.idle;
+            if earlier.question == question && earlier.sent.elapsed() < election_timeout {
+                self.heartbeat = None;
+                return Ok(response);
+            }
+        }
+        self.heartbeat = None;
+        let mut peer = self.peers.new_client(self.id, &self.member).await;
+        peer.idle = self.idle.take();
+        let task = tokio::spawn(async move {
+            let response = peer.call(RaftRequest::Append(request), 0, 2 * election_timeout).await?;
+            Ok((peer, response))
+        });
+        let heartbeat = self.heartbeat.insert(Heartbeat { question, sent: Instant::now(), task });
+        let result = (&mut heartbeat.task).await;
+        self.heartbeat = None;
+        let (peer, response) = result??;
+        self.idle = peer.idle;
+        Ok(response)
     }
 
     /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks them too.
@@ -107,10 +165,10 @@ impl Peer {
 
     async fn send_snapshot(&mut self, vote: Vote, machine: &Machine) -> io::Result<SnapshotResponse<Types>> {
         // An export costs a checkpoint, so first see whether the member is there.
-        let Peers { dialer, cluster, timeout, .. } = &self.peers;
+        let Peers { dialer, cluster, .. } = &self.peers;
         let cluster = cluster.lock().clone();
         let connecting = dialer.connect(&self.member.address, Some((cluster, self.id)));
-        self.idle = Some((tokio::time::timeout(*timeout, connecting).await??, Instant::now()));
+        self.idle = Some((timeout(self.peers.timeout, connecting).await??, Instant::now()));
         let exports = Arc::clone(&self.peers.exports);
         let exporting = exports.read().await;
         let (meta, mut outgoing) = machine.export().await?;
@@ -131,14 +189,17 @@ impl Peer {
                 ));
             }
             let patience = chunk_timeout(machine, self.peers.timeout);
-            self.call::<()>(RaftRequest::SnapshotChunk(chunk), patience).await?;
+            let chunk_bytes = chunk.bytes();
+            self.call::<()>(RaftRequest::SnapshotChunk(chunk), chunk_bytes, patience).await?;
+            self.copied_bytes += chunk_bytes;
+            self.peers.progress.advance(self.id, self.copied_bytes);
         }
         drop((outgoing, exporting));
-        match self
-            .call(RaftRequest::InstallSnapshot(vote, meta), SNAPSHOT_STEP_TIMEOUT + time_for(bytes))
-            .await?
-        {
-            Installation::Done(response) => Ok(response),
+        match self.call(RaftRequest::InstallSnapshot(vote, meta), bytes, SNAPSHOT_STEP_TIMEOUT).await? {
+            Installation::Done(response) => {
+                self.peers.progress.finish(self.id);
+                Ok(response)
+            }
             Installation::Corrupt(reason) => {
                 // If the original is corrupt too, this node must give way to one that has good data.
                 machine.verify().await;
@@ -148,7 +209,7 @@ impl Peer {
     }
 }
 
-/// Returns the time that a member gets for one chunk. The journal frees no space during a snapshot, so while a full
+/// Returns the time that a member gets for one step of a chunk. The journal frees no space during a snapshot, so while a full
 /// store blocks sends, the member gets only `request_timeout`.
 fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
     if is_full(machine) { request_timeout.min(SNAPSHOT_STEP_TIMEOUT) } else { SNAPSHOT_STEP_TIMEOUT }
@@ -165,10 +226,6 @@ fn is_full(machine: &Machine) -> bool {
     machine.options().store_limit.is_some_and(|limit| machine.journal().used_bytes() >= limit)
 }
 
-fn time_for(bytes: u64) -> Duration {
-    Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
-}
-
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = SnapshotData;
 
@@ -178,11 +235,16 @@ impl RaftNetworkV2<Types> for Peer {
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         if self.peers.is_silent.load(Ordering::Relaxed) {
-            let error = io::Error::other("this member's disk does not respond");
+            let error = io::Error::other("this member is giving way to another leader");
             return Err(Unreachable::<Types>::new(&error).into());
         }
+        if request.entries.is_empty() {
+            return self.send_heartbeat(request).await.map_err(|error| self.unreachable(&error).into());
+        }
         let bytes = request.entries.iter().map(entry_bytes).sum();
-        self.rpc(RaftRequest::Append(request), bytes).await
+        let response = self.rpc(RaftRequest::Append(request), bytes).await?;
+        self.peers.progress.finish(self.id);
+        Ok(response)
     }
 
     async fn vote(
@@ -224,7 +286,7 @@ impl RaftNetworkV2<Types> for Peer {
             sent = self.send_snapshot(vote, &machine) => sent,
         };
         // Closing the connection discards a partial copy.
-        self.idle = None;
+        (self.idle, self.copied_bytes) = (None, 0);
         sent.map_err(|error| self.unreachable(&error).into())
     }
 }

@@ -261,7 +261,14 @@ mod tests {
         let options = Options::new("c", vec!["c=old:1".parse().unwrap()]);
         let status = |name: &str, address: &str| {
             let (name, address) = (name.to_owned(), address.to_owned());
-            let member = MemberStatus { name, address, role: Role::Learner, is_up: true, lag: None };
+            let member = MemberStatus {
+                name,
+                address,
+                role: Role::Learner,
+                is_up: true,
+                is_caught_up: false,
+                lag: None,
+            };
             ClusterStatus { members: vec![member], ..ClusterStatus::default() }
         };
         assert_eq!(other_address(&options, &status("c", "new:1")).as_deref(), Some("new:1"));

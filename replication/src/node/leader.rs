@@ -3,8 +3,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_journal::JournalStore;
 use corriere_journal::replica::encode_operations;
@@ -22,8 +21,6 @@ use crate::{Error, ReplicatedStore};
 
 /// How often a nearly full store looks for files to reclaim.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of election timeouts for which a leader's disk may hold up a committed entry.
-const STALL_TIMEOUTS: u32 = 4;
 
 /// Answers each request with a store once this node leads, and serves that store until it ends.
 pub(super) async fn serve(
@@ -134,35 +131,13 @@ async fn propose(running: &Running, leader: LeaderId, proposal: Proposal) -> boo
     submitted.is_ok() && matches!(result.await, Ok(Ok(_)))
 }
 
-/// Waits until `leader` has lost its role or its majority.
+/// Waits until `leader` has lost its role or its majority, or has stalled.
 async fn deposed(running: &Running, leader: LeaderId) {
     loop {
         sleep(TICK).await;
         let view = running.view();
-        if view.metrics.vote.leader_id != leader || !view.has_majority() {
+        if view.metrics.vote.leader_id != leader || !view.has_majority() || running.health.lock().is_stalled {
             return;
-        }
-    }
-}
-
-/// Silences a leader while its disk hangs, so that the others elect a new one. Heartbeats do not touch the disk, so
-/// Raft alone would keep a leader that confirms nothing.
-pub(super) async fn watch_disk(running: &Running, is_silent: &AtomicBool) -> Infallible {
-    let (mut last_written, mut since) = (0, Instant::now());
-    loop {
-        sleep(TICK).await;
-        let view = running.view();
-        let written = view.matched(view.metrics.id).min(view.metrics.last_applied.next_index());
-        let is_behind =
-            view.metrics.state == ServerState::Leader && written < view.metrics.local_committed.next_index();
-        if !is_behind || written != last_written {
-            (last_written, since) = (written, Instant::now());
-        }
-        let limit = STALL_TIMEOUTS * running.election_timeout;
-        let is_stalled = since.elapsed() > limit;
-        let was_stalled = is_silent.swap(is_stalled, Ordering::Relaxed);
-        if is_stalled && !was_stalled {
-            tracing::warn!("the disk has not finished a write for {limit:?}; letting another member lead");
         }
     }
 }

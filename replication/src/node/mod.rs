@@ -2,6 +2,8 @@
 
 mod access;
 mod discovery;
+mod follower;
+mod health;
 mod leader;
 mod membership;
 mod retention;
@@ -76,6 +78,8 @@ struct Running {
     election_timeout: Duration,
     /// Held during a change of the membership.
     changing: tokio::sync::Mutex<()>,
+    acknowledged: Mutex<follower::Acknowledged>,
+    health: Mutex<health::Health>,
 }
 
 impl Node {
@@ -237,11 +241,14 @@ impl Context {
         let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
         let is_silent = Arc::new(AtomicBool::new(false));
+        let progress = Arc::default();
         let peers = Peers {
             machine: machine.clone(),
             dialer,
             cluster: Arc::clone(&cluster),
             timeout: 5 * election_timeout,
+            election_timeout,
+            progress: Arc::clone(&progress),
             warnings,
             is_silent: Arc::clone(&is_silent),
             exports: Arc::default(),
@@ -249,12 +256,19 @@ impl Context {
         let config = Arc::new(raft_config(election_timeout)?);
         let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
         let changing = tokio::sync::Mutex::default();
-        let running =
-            self.running.get_or_init(|| Running { raft, storage, cluster, election_timeout, changing });
+        let running = self.running.get_or_init(|| Running {
+            raft,
+            storage,
+            cluster,
+            election_timeout,
+            changing,
+            acknowledged: Mutex::default(),
+            health: Mutex::default(),
+        });
         tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster().id);
         tokio::select! {
             result = leader::serve(self, running, requests) => result,
-            never = leader::watch_disk(running, &is_silent) => match never {},
+            never = health::watch(self, running, &progress, &is_silent) => match never {},
             result = discovery::watch_peers(self, running, is_founder) => result,
             result = succession::watch_leader(self, running) => result,
             result = membership::promote_learners(self, running) => result,
@@ -264,7 +278,7 @@ impl Context {
 
     fn status(&self) -> ClusterStatus {
         match self.running.get() {
-            Some(running) => running.view().status(&self.options.name),
+            Some(running) => health::status(self, running),
             None => ClusterStatus { node: self.options.name.clone(), ..ClusterStatus::default() },
         }
     }

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::access::Credentials;
-use super::{Context, Running, membership};
+use super::{Context, Running, follower, membership};
 use crate::network::{
     Connection, HELLO_BYTES, Handshakes, Hello, IDLE_TIMEOUT, Installation, MAX_FRAME_BYTES,
     PROTOCOL_VERSION, RaftRequest, Reply, Request,
@@ -27,7 +27,7 @@ use crate::{Error, Options};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a snapshot waits for its next chunk. No other snapshot can be received meanwhile.
+/// How long a snapshot waits for more data. No other snapshot can be received meanwhile.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 const NOT_RUNNING: &str = "the member has not joined a cluster yet";
 
@@ -176,8 +176,8 @@ struct Caller {
 
 impl Caller {
     async fn answer(&mut self, context: &Context) -> io::Result<()> {
-        let patience = if self.snapshot.is_some() { CHUNK_TIMEOUT } else { IDLE_TIMEOUT };
-        let request = timeout(patience, self.connection.read(MAX_FRAME_BYTES)).await??;
+        self.connection.patience = if self.snapshot.is_some() { CHUNK_TIMEOUT } else { IDLE_TIMEOUT };
+        let request = self.connection.read(MAX_FRAME_BYTES).await?;
         match (request, context.running.get()) {
             (Request::Report, _) => self.reply(context.report().ok_or(NOT_RUNNING)).await,
             (Request::Change(change), Some(running)) => {
@@ -205,7 +205,7 @@ impl Caller {
             RaftRequest::Append(request) => {
                 self.has_led = true;
                 // While the disk hangs, each of the leader's attempts would leave a connection open.
-                let response = timeout(IDLE_TIMEOUT, raft.append_entries(request)).await?;
+                let response = timeout(IDLE_TIMEOUT, follower::append(running, request)).await?;
                 if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
                     *context.last_contact.lock() = Some(Instant::now());
                 }

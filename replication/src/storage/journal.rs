@@ -17,6 +17,8 @@ use crate::error::{Error, Failure};
 
 /// The size of the messages that one request loads, in bytes, unless a single message is larger.
 const LOAD_BYTES: u64 = 4 << 20;
+/// The size above which copying or checksumming data would delay the node's heartbeats, in bytes.
+pub(super) const LARGE_BYTES: u64 = 4 << 20;
 
 /// Opens a journal as a replica. `directory` is the node's directory, for errors. A later failure of the journal
 /// sets `failure`.
@@ -50,14 +52,26 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
+/// Runs `work`, which processes about `bytes` of data. Only large work is worth a switch to another thread.
+pub(crate) async fn offload<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if bytes > LARGE_BYTES { blocking(work).await } else { work() }
+}
+
 /// Submits a batch now, and returns a future for its completion.
 pub(super) fn write(
     journal: &JournalStore,
     operations: Vec<StoreOperation>,
 ) -> impl Future<Output = io::Result<()>> + use<> {
+    let (completion, written) = completion();
+    journal.write(operations.into(), completion);
+    written
+}
+
+/// Returns the completion of a batch, and a future for its result.
+pub(super) fn completion() -> (Completion, impl Future<Output = io::Result<()>>) {
     let (sender, result) = oneshot::channel();
-    journal.write(operations.into(), Completion::new(move |outcome| _ = sender.send(outcome)));
-    async { result.await.unwrap_or(Err(StoreError::Closed)).map_err(io::Error::other) }
+    let written = async { result.await.unwrap_or(Err(StoreError::Closed)).map_err(io::Error::other) };
+    (Completion::new(move |outcome| _ = sender.send(outcome)), written)
 }
 
 pub(super) async fn load(

@@ -18,8 +18,9 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
 
-use super::journal;
+use super::journal::{self, LARGE_BYTES, offload};
 use crate::Error;
 use crate::types::{Entry, Lineage, LogId, Membership, NodeId, Types, Vote, decode, encode, entry_bytes};
 
@@ -71,6 +72,8 @@ struct Contents {
     /// The entries of the last slots. It includes every entry that the journal cannot load yet.
     cache: VecDeque<Entry>,
     cached_bytes: u64,
+    /// The task that submits the last batch that could not be submitted at once.
+    submitting: Option<JoinHandle<()>>,
 }
 
 struct Slot {
@@ -122,6 +125,12 @@ impl Log {
         self.0.contents.lock().bytes
     }
 
+    /// Returns the size of the entries from `index` on, in bytes.
+    pub(crate) fn bytes_from(&self, index: u64) -> u64 {
+        let contents = self.0.contents.lock();
+        contents.slots.range(contents.position(index)..).map(|slot| slot.bytes).sum()
+    }
+
     pub(crate) fn entry_count(&self) -> u64 {
         self.0.contents.lock().slots.len() as u64
     }
@@ -148,7 +157,7 @@ impl Log {
         obsolete: Vec<StoredId>,
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
         let record = Record::State(contents.state.clone());
-        let mut operations = vec![self.append_operation(contents, &record)?];
+        let mut operations = vec![self.append_operation(contents.next_id(), &record)?];
         for stored in obsolete.into_iter().chain(contents.state_id.replace(contents.last_id)) {
             operations.push(StoreOperation::Remove {
                 stored,
@@ -156,15 +165,35 @@ impl Log {
                 transaction: None,
             });
         }
-        Ok(journal::write(&self.0.journal, operations))
+        let (completion, written) = journal::completion();
+        self.submit(contents, 0, move |log| log.0.journal.write(operations.into(), completion));
+        Ok(written)
     }
 
-    fn append_operation(&self, contents: &mut Contents, record: &Record) -> io::Result<StoreOperation> {
+    /// Runs `write`, which submits a batch of about `bytes`, after all earlier ones. A large batch is encoded in the
+    /// background, because Raft handles no heartbeat until its call to the log has returned.
+    fn submit(&self, contents: &mut Contents, bytes: u64, write: impl FnOnce(&Self) + Send + 'static) {
+        let previous = contents.submitting.take();
+        if bytes <= LARGE_BYTES && previous.as_ref().is_none_or(JoinHandle::is_finished) {
+            return write(self);
+        }
+        let log = self.clone();
+        contents.submitting = Some(tokio::spawn(async move {
+            if let Some(previous) = previous
+                && previous.await.is_err()
+            {
+                // The node is stopping, and this batch would leave a gap in the log.
+                return;
+            }
+            offload(bytes, move || write(&log)).await;
+        }));
+    }
+
+    fn append_operation(&self, stored: StoredId, record: &Record) -> io::Result<StoreOperation> {
         let mut body = Vec::new();
         encode(&mut body, record)?;
-        contents.last_id = contents.last_id.nth(1);
         Ok(StoreOperation::Append {
-            stored: contents.last_id,
+            stored,
             recipients: Arc::clone(&self.0.queue),
             reason: EnqueueReason::MovedIn,
             message: Arc::new(Message::bytes(body)),
@@ -190,11 +219,18 @@ impl Log {
                 }
                 messages => messages.map_err(io::Error::other)?,
             };
-            let entries = messages.iter().map(|message| match decode_record(message)? {
-                Record::Entry(entry) => Ok(entry),
-                Record::State(_) => Err(io::Error::other("expected a log entry, found the node's state")),
-            });
-            return entries.chain(cached.into_iter().map(Ok)).collect();
+            let mut entries = Vec::new();
+            for message in messages {
+                let bytes = message.as_bytes().map_err(io::Error::other)?.as_bytes().len() as u64;
+                match offload(bytes, move || decode_record(&message)).await? {
+                    Record::Entry(entry) => entries.push(entry),
+                    Record::State(_) => {
+                        return Err(io::Error::other("expected a log entry, found the node's state"));
+                    }
+                }
+            }
+            entries.extend(cached);
+            return Ok(entries);
         }
     }
 }
@@ -206,6 +242,11 @@ impl Slot {
 }
 
 impl Contents {
+    fn next_id(&mut self) -> StoredId {
+        self.last_id = self.last_id.nth(1);
+        self.last_id
+    }
+
     fn position(&self, index: u64) -> usize {
         self.slots.partition_point(|slot| slot.log_id.index < index)
     }
@@ -323,10 +364,11 @@ impl RaftLogStorage<Types> for Log {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let (mut contents, mut operations) = (self.0.contents.lock(), Vec::new());
+        let (mut contents, mut records, mut bytes) = (self.0.contents.lock(), Vec::new(), 0);
         for entry in entries {
-            operations.push(self.append_operation(&mut contents, &Record::Entry(entry.clone()))?);
-            let slot = Slot::new(&entry, contents.last_id);
+            let slot = Slot::new(&entry, contents.next_id());
+            records.push((slot.stored, Record::Entry(entry.clone())));
+            bytes += slot.bytes;
             contents.bytes += slot.bytes;
             contents.cached_bytes += slot.bytes;
             contents.slots.push_back(slot);
@@ -340,7 +382,13 @@ impl RaftLogStorage<Types> for Log {
             }
             callback.io_completed(outcome.map_err(io::Error::other));
         });
-        self.0.journal.write(operations.into(), completion);
+        self.submit(&mut contents, bytes, move |log| {
+            let operations = records.iter().map(|(stored, record)| log.append_operation(*stored, record));
+            match operations.collect::<io::Result<Vec<_>>>() {
+                Ok(operations) => log.0.journal.write(operations.into(), completion),
+                Err(error) => completion.complete(Err(StoreError::Io(error.to_string()))),
+            }
+        });
         Ok(())
     }
 

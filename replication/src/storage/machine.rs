@@ -14,7 +14,7 @@ use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
 
-use super::journal::{self, blocking};
+use super::journal::{self, blocking, offload};
 use super::registers;
 use super::snapshot::{self, Incoming, Outgoing};
 use super::state::{APPLIED, Header, State, Summary, set_integer};
@@ -37,7 +37,7 @@ struct Shared {
     /// Replaced when a snapshot is installed.
     journal: Mutex<Arc<JournalStore>>,
     /// Held while the journal changes, so that the two agree.
-    state: tokio::sync::Mutex<State>,
+    state: Arc<tokio::sync::Mutex<State>>,
     summary: Mutex<Summary>,
     /// Held by the snapshot that is being received.
     incoming: Arc<tokio::sync::Mutex<()>>,
@@ -65,7 +65,7 @@ impl Machine {
         });
         let journal = journal.await?;
         let state = State::verify(&journal, &options.directory).await?;
-        let (summary, state) = (Mutex::new(state.summary()), tokio::sync::Mutex::new(state));
+        let (summary, state) = (Mutex::new(state.summary()), Arc::new(tokio::sync::Mutex::new(state)));
         let journal = Mutex::new(Arc::new(journal));
         Ok(Self(Arc::new(Shared {
             files,
@@ -183,19 +183,28 @@ impl RaftStateMachine<Types> for Machine {
     {
         let mut next = entries.try_next().await?;
         while next.is_some() {
-            let mut state = self.0.state.lock().await;
-            let (mut operations, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut state = Arc::clone(&self.0.state).lock_owned().await;
+            let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
             while bytes < BATCH_BYTES
                 && let Some((entry, responder)) = next.take()
             {
                 bytes += entry_bytes(&entry);
-                state.apply(entry, &mut operations)?;
+                batch.push(entry);
                 responders.extend(responder);
                 next = entries.try_next().await?;
             }
-            // With this operation in it, the batch is neither staged nor allowed to overtake.
-            operations.push(set_integer(APPLIED, state.index));
-            journal::write(&self.journal(), operations).await?;
+            let journal = self.journal();
+            let submitted = offload(bytes, move || {
+                let mut operations = Vec::new();
+                for entry in batch {
+                    state.apply(entry, &mut operations)?;
+                }
+                // With this operation in it, the batch is neither staged nor allowed to overtake.
+                operations.push(set_integer(APPLIED, state.index));
+                io::Result::Ok((state, journal::write(&journal, operations)))
+            });
+            let (state, written) = submitted.await?;
+            written.await?;
             *self.0.summary.lock() = state.summary();
             for responder in responders {
                 responder.send(());

@@ -25,7 +25,7 @@ use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
 
-pub(crate) use self::journal::blocking;
+pub(crate) use self::journal::{blocking, offload};
 pub(crate) use self::log::Log;
 use self::log::NodeState;
 pub(crate) use self::machine::{Machine, SnapshotData};

@@ -33,6 +33,12 @@ pub(crate) struct Chunk {
     data: Bytes,
 }
 
+impl Chunk {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.data.len() as u64
+    }
+}
+
 /// A snapshot that is being sent.
 pub(crate) struct Outgoing {
     files: Arc<dyn FileSystem>,

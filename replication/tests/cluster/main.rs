@@ -6,6 +6,7 @@
 #[allow(unreachable_pub, reason = "the file is shared with the other integration tests")]
 mod certificates;
 mod cluster;
+mod health;
 mod history;
 #[path = "../../../tests/src/random.rs"]
 #[allow(
@@ -17,5 +18,6 @@ mod history;
 mod random;
 mod scenarios;
 mod simulation;
+mod uplinks;
 mod versions;
 mod workload;

@@ -127,6 +127,24 @@ async fn send(session: &Session, queue: &str, id: Id) -> Result<(), Error> {
     session.send(&queue, &message, &SendOptions::default()).await.map(drop)
 }
 
+/// Starts to send a message of `bytes` to the queue `bulk`, which is no part of a history.
+pub(crate) fn send_bulk(brokers: &[String], bytes: usize) -> JoinHandle<()> {
+    let factory = failover(brokers);
+    RUNTIME.spawn(async move {
+        let session = open_session(&factory, AcknowledgeMode::Auto).await;
+        let (queue, message) = (Destination::queue("bulk").unwrap(), Message::bytes(vec![7; bytes]));
+        session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+        _ = session.connection().close().await;
+    })
+}
+
+/// Waits until a [`send_bulk`] has succeeded.
+#[track_caller]
+pub(crate) fn confirm(send: JoinHandle<()>) {
+    wait_until("the send is confirmed", || send.is_finished());
+    RUNTIME.block_on(send).unwrap();
+}
+
 async fn produce(shared: Arc<Shared>, producer: u32) {
     let is_transacted = producer == TRANSACTED_PRODUCER;
     let mode = if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto };
