@@ -25,6 +25,7 @@ mod context;
 mod disk;
 mod error;
 mod extract;
+mod follower;
 mod guard;
 mod history;
 mod leases;

@@ -1,6 +1,7 @@
 //! The HTTP server and its background task.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,7 @@ use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
 use crate::slots::{MAX_CONNECTIONS, Slot, Slots};
 use crate::turns::Turns;
-use crate::{api, console, guard};
+use crate::{api, console, follower, guard};
 
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -70,11 +71,7 @@ impl AdminServer {
         options: AdminOptions,
     ) -> Result<Self, StartError> {
         let AdminOptions { network, listen_urls, application } = options;
-        let tls =
-            address.is_tls().then(|| network.tls().cloned().ok_or(StartError::NoCertificate)).transpose()?;
-        let listener = network.bind(address.host_and_port()).await?;
-        let scheme = if address.is_tls() { "https" } else { "http" };
-        let url = format!("{scheme}://{}:{}", address.authority.host(), listener.local_addr()?.port());
+        let (listener, tls, url) = bind(address, &network).await?;
         if tls.is_none() && !listener.local_addr()?.ip().is_loopback() {
             tracing::warn!(url, "admin API does not use TLS; passwords and messages are sent unencrypted");
         }
@@ -91,8 +88,31 @@ impl AdminServer {
             turns: Turns::new(),
             backup_turn: Arc::default(),
         };
+        let (network, context) = (context.network.clone(), Arc::new(context));
+        let router = api::router(&context).merge(console::router());
         let (stop, stopped) = oneshot::channel();
-        Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, Arc::new(context), stopped)) })
+        Ok(Self {
+            url,
+            stop,
+            task: tokio::spawn(run(listener, tls, network, router, sample(context), stopped)),
+        })
+    }
+
+    /// Binds `address` for a member of a cluster that does not lead. `/health` succeeds and `/ready` fails. Any other
+    /// request fails with status 503 and the text from `explain`, without a login. This function is cancel safe.
+    ///
+    /// # Errors
+    /// See [`AdminServer::start`].
+    #[doc(hidden)]
+    pub async fn start_follower(
+        address: &AdminAddress,
+        network: Network,
+        explain: Arc<dyn Fn() -> String + Send + Sync>,
+    ) -> Result<Self, StartError> {
+        let (listener, tls, url) = bind(address, &network).await?;
+        let (router, upkeep) = (follower::router(explain), follower::reload_certificate(tls.clone()));
+        let (stop, stopped) = oneshot::channel();
+        Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, network, router, upkeep, stopped)) })
     }
 
     /// Returns the base URL, without a trailing slash. A configured port of 0 is replaced by the actual port.
@@ -111,32 +131,53 @@ impl AdminServer {
     }
 }
 
+/// Returns the socket, its certificate and its URL.
+async fn bind(
+    address: &AdminAddress,
+    network: &Network,
+) -> Result<(TcpListener, Option<ServerTls>, String), StartError> {
+    let tls =
+        address.is_tls().then(|| network.tls().cloned().ok_or(StartError::NoCertificate)).transpose()?;
+    let listener = network.bind(address.host_and_port()).await?;
+    let scheme = if address.is_tls() { "https" } else { "http" };
+    let url = format!("{scheme}://{}:{}", address.authority.host(), listener.local_addr()?.port());
+    Ok((listener, tls, url))
+}
+
+/// Records the history of the destinations, and ends expired leases. Never returns.
+async fn sample(context: Arc<Context>) {
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let stats = context.broker.status().destinations.into_iter().map(|it| (it.destination, it.stats));
+        context.history.lock().record(context.moment(), stats.collect());
+        context.leases.remove_expired();
+    }
+}
+
 async fn run(
     listener: TcpListener,
     tls: Option<ServerTls>,
-    context: Arc<Context>,
+    network: Network,
+    router: Router,
+    upkeep: impl Future<Output = ()>,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let router = api::router(&context).merge(console::router());
     let router = router.layer(middleware::map_response(guard::add_security_headers));
     let mut connections = JoinSet::new();
-    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut upkeep = pin!(upkeep);
     let slots = Arc::new(Slots::default());
     loop {
         tokio::select! {
             _ = &mut stop => break,
-            _ = ticks.tick() => {
-                let stats = context.broker.status().destinations.into_iter().map(|it| (it.destination, it.stats));
-                context.history.lock().record(context.moment(), stats.collect());
-                context.leases.remove_expired();
-            }
+            () = &mut upkeep => break,
             Some(_) = connections.join_next() => {}
             () = slots.make_room(), if slots.is_overfull() => {}
             accepted = listener.accept(), if connections.len() <= MAX_CONNECTIONS => match accepted {
                 Ok((socket, peer)) => {
                     let slot = slots.add(peer.ip());
-                    let served = serve(socket, peer, tls.clone(), context.network.clone(), router.clone(), Arc::clone(&slot));
+                    let served = serve(socket, peer, tls.clone(), network.clone(), router.clone(), Arc::clone(&slot));
                     connections.spawn(async move {
                         let result = tokio::select! {
                             biased;

@@ -1,5 +1,5 @@
 # Sample Prometheus alert rules. They assume that the scrape job is named `corriere`. Name the job of a replicated cluster
-# `corriere-cluster` instead, because only its leader answers.
+# `corriere-cluster` instead, because only its leader serves metrics on the admin port.
 #
 # Each `runbook_url` is a path in the repository, and in /usr/share/doc/corriere. Put the address of your copy before it.
 groups:
@@ -123,6 +123,13 @@ groups:
         annotations:
           summary: "Member {{ $labels.member }} does not answer the leader. Another failure may stop the cluster."
           runbook_url: docs/guide/runbook.md#corrierememberdown
+      - alert: CorriereMemberBehind
+        expr: corriere_cluster_member_caught_up == 0 and corriere_cluster_member_up == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.member }} answers the leader, but does not catch up. Stop no other member."
+          runbook_url: docs/guide/runbook.md#corrierememberbehind
       - alert: CorriereMemberLagging
         expr: corriere_cluster_member_lag_entries > 10000
         for: 10m

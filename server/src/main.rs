@@ -23,7 +23,7 @@ use crate::terminal::Terminal;
 
 const AFTER_HELP: &str = "\
 Exit codes: 0 on success, 1 if the command ran but its result is incomplete (for example, no message arrived or
-the store is corrupt), 2 on any other error.";
+the store is corrupt), 2 on any other error, 3 if `cluster status` finds that another member has not caught up.";
 
 /// Run and operate a Corriere message broker.
 #[derive(Debug, Parser)]
@@ -106,6 +106,10 @@ fn report(result: Result<()>, terminal: Terminal) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     if !is_closed_output(&error) {
         terminal.report(&error);
+    }
+    #[cfg(feature = "replication")]
+    if error.is::<commands::cluster::Degraded>() {
+        return ExitCode::from(3);
     }
     ExitCode::from(if error.is::<Incomplete>() { 1 } else { 2 })
 }

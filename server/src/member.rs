@@ -14,8 +14,9 @@ use corriere::config::Document;
 use corriere_admin::model::MemberInfo;
 use corriere_container::application::Cluster;
 use corriere_container::config::ReplicationConfig;
+use corriere_container::observability::{MemberState, ObservedMember};
 use corriere_journal::JournalOptions;
-use corriere_replication::{Error, Node, Options, ReplicatedStore, Tls};
+use corriere_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
 use corriere_store::MessageStore;
 use corriere_store::fs::Disk;
 
@@ -84,6 +85,24 @@ impl Member {
     }
 }
 
+impl ObservedMember for Member {
+    fn state(&self) -> MemberState {
+        let status = self.node.get().map(Node::status).unwrap_or_default();
+        // The replication port would mislead an operator who looks for the admin API.
+        let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
+        MemberState {
+            is_leader: status.is_leader,
+            has_leader: status.condition != Condition::NoLeader,
+            leader: status.leader().map(|leader| (leader.name.clone(), host(&leader.address))),
+            is_caught_up: status.condition >= Condition::Degraded,
+            is_cluster_complete: status.condition == Condition::Complete,
+            term: status.term,
+            applied: status.applied,
+            pending: status.pending,
+        }
+    }
+}
+
 #[async_trait]
 impl Cluster for Member {
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String> {
@@ -117,6 +136,7 @@ impl Cluster for Member {
             info.address = it.address;
             info.role = it.role.to_string();
             info.is_up = it.is_up;
+            info.is_caught_up = it.is_caught_up;
             info.lag = it.lag;
             info
         };

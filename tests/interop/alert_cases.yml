@@ -24,6 +24,17 @@ tests:
         exp_samples:
           - { labels: '{alertname="CorriereMemberLagging", member="a"}', value: 1 }
           - { labels: '{alertname="CorriereMemberDown", member="c"}', value: 1 }
+  - name: one member answers but stays behind, and one catches up
+    interval: 1m
+    input_series:
+      - { series: 'corriere_cluster_member_up{member="a"}', values: 1x15 }
+      - { series: 'corriere_cluster_member_up{member="b"}', values: 1x15 }
+      - { series: 'corriere_cluster_member_caught_up{member="a"}', values: 0x15 }
+      - { series: 'corriere_cluster_member_caught_up{member="b"}', values: 0x5 1x9 }
+    promql_expr_test:
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="CorriereMemberBehind", member="a"}', value: 1 }]
   - name: one broker restarts, one stays down, and one has a full store
     interval: 1m
     input_series:

@@ -10,6 +10,7 @@ use corriere::prelude::*;
 use corriere_admin::model::MemberInfo;
 use corriere_container::application::Cluster;
 use corriere_container::config::ReplicationConfig;
+use corriere_container::observability::{MemberState, ObservedMember};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::MessageStore;
@@ -120,6 +121,12 @@ async fn operator_can_find_retry_and_abort_a_saga_instance() {
 #[derive(Debug)]
 struct FakeCluster;
 
+impl ObservedMember for FakeCluster {
+    fn state(&self) -> MemberState {
+        MemberState { is_leader: true, ..MemberState::default() }
+    }
+}
+
 #[async_trait::async_trait]
 impl Cluster for FakeCluster {
     fn check(&self, _: &ReplicationConfig) -> Result<(), String> {
@@ -141,6 +148,7 @@ impl Cluster for FakeCluster {
             info.address = format!("{name}.example:61620");
             info.role = role.to_owned();
             info.is_up = lag.is_some();
+            info.is_caught_up = lag == Some(0);
             info.lag = lag;
             info
         };

@@ -6,11 +6,16 @@ import { badge, heading } from "../widgets.js";
 
 const ROLES = { leader: "Leader", follower: "Follower", learner: "Learner" };
 
+function stateBadge(member) {
+  if (!member.is_up) return badge("Not responding", "warning");
+  return member.is_caught_up ? badge("Up", "neutral") : badge("Behind", "warning");
+}
+
 const COLUMNS = [
   column("Member", (it) => it.name, (it) => it.name),
   column("Address", (it) => it.address, (it) => it.address),
   column("Role", (it) => it.role, (it) => ROLES[it.role]),
-  column("State", (it) => Number(it.is_up), (it) => (it.is_up ? badge("Up", "neutral") : badge("Not responding", "warning"))),
+  column("State", (it) => Number(it.is_up) + Number(it.is_caught_up), stateBadge),
   column("Lag", (it) => it.lag ?? Infinity, (it) => (it.lag === null ? "Unknown" : `${it.lag} entries`)),
 ];
 

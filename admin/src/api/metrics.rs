@@ -201,10 +201,11 @@ fn add_bridges(text: &mut Exposition, bridges: &[BridgeMetrics]) {
 }
 
 fn add_members(text: &mut Exposition, members: &[MemberInfo]) {
-    // While a member is being replaced, its name appears once as a follower and once as a learner.
     let labels = |it: &MemberInfo| labels(&[("member", &it.name), ("role", &it.role)]);
     let up = members.iter().map(|it| (labels(it), it.is_up.into()));
     text.add("cluster_member_up", "Whether the member has answered the leader recently.", up);
+    let caught_up = members.iter().map(|it| (labels(it), it.is_caught_up.into()));
+    text.add("cluster_member_caught_up", "Whether the member votes and has the recent entries.", caught_up);
     let lag = members.iter().filter_map(|it| Some((labels(it), it.lag?)));
     text.add("cluster_member_lag_entries", "Entries of the replicated log that the member lacks.", lag);
 }

@@ -15,6 +15,8 @@ pub struct MemberInfo {
     pub role: String,
     /// Whether the member has answered the leader recently.
     pub is_up: bool,
+    /// Whether the member is up, votes, and has the entries that were committed a second ago.
+    pub is_caught_up: bool,
     /// The number of log entries that the member lacks, or null if it has not reported any entry.
     pub lag: Option<u64>,
 }

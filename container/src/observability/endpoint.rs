@@ -62,8 +62,12 @@ pub(super) async fn serve(socket: TcpListener, health: Health, sampler: Arc<Samp
     let router = Router::new()
         .route("/health/live", get(async |State(health): State<Health>| respond(health.liveness())))
         .route("/health/ready", get(readiness))
+        .route("/health/cluster", get(cluster))
         .route("/metrics", get(scrape).with_state(sampler))
-        .fallback((StatusCode::NOT_FOUND, "available paths: /metrics, /health/live, /health/ready\n"))
+        .fallback((
+            StatusCode::NOT_FOUND,
+            "available paths: /metrics, /health/live, /health/ready, /health/cluster\n",
+        ))
         .with_state(health);
     if let Err(error) = axum::serve(socket, router).await {
         tracing::error!(%error, "management endpoint failed");
@@ -72,6 +76,15 @@ pub(super) async fn serve(socket: TcpListener, health: Health, sampler: Arc<Samp
 
 async fn readiness(State(health): State<Health>) -> Response {
     respond(health.readiness().await)
+}
+
+async fn cluster(State(health): State<Health>) -> Response {
+    match health.cluster() {
+        Some(report) => respond(report),
+        None => {
+            (StatusCode::NOT_FOUND, "this process is not a member of a replicated cluster\n").into_response()
+        }
+    }
 }
 
 fn respond(report: HealthReport) -> Response {

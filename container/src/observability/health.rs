@@ -1,7 +1,7 @@
 //! Liveness and readiness checks.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
@@ -10,6 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::member::{MemberState, ObservedMember};
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
@@ -29,6 +30,7 @@ const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 pub struct Health {
     phase: Arc<Mutex<Phase>>,
     timeout: Duration,
+    member: Arc<OnceLock<Arc<dyn ObservedMember>>>,
 }
 
 /// The lifecycle phase of the application.
@@ -80,7 +82,7 @@ impl Components {
 
 impl Health {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { phase: Arc::default(), timeout }
+        Self { phase: Arc::default(), timeout, member: Arc::default() }
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -94,6 +96,31 @@ impl Health {
     #[cfg(feature = "embedded")]
     pub(crate) fn set_standby(&self, reason: &str) {
         self.set_phase(Phase::Standby(reason.to_owned()));
+    }
+
+    #[cfg(feature = "embedded")]
+    pub(crate) fn set_member(&self, member: Arc<dyn ObservedMember>) {
+        self.member.get_or_init(|| member);
+    }
+
+    /// Returns the state of the cluster's member, or `None` if the broker is not replicated.
+    pub(super) fn member(&self) -> Option<MemberState> {
+        self.member.get().map(|member| member.state())
+    }
+
+    /// Checks that this member has caught up and that another may be stopped. Returns `None` if the broker is not
+    /// replicated.
+    #[cfg(feature = "prometheus")]
+    pub(super) fn cluster(&self) -> Option<HealthReport> {
+        let state = self.member()?;
+        let check = |is_up, problem| {
+            if is_up { ComponentHealth::UP } else { ComponentHealth::new(HealthStatus::Down, problem) }
+        };
+        let problem = if state.has_leader { "catching up" } else { "no contact with a working leader" };
+        let member = check(state.is_caught_up, problem);
+        let cluster =
+            check(state.is_cluster_complete, "not all members have caught up; stop no other member");
+        Some(HealthReport::new([("member".to_owned(), member), ("cluster".to_owned(), cluster)].into()))
     }
 
     /// Returns the bridges with their component names, or nothing unless the application is running.
@@ -141,6 +168,11 @@ impl Health {
         }
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
+        if let Some(member) = self.member()
+            && !member.is_leader
+        {
+            checks.insert("member".to_owned(), ComponentHealth::new(HealthStatus::Down, member.refusal()));
+        }
         HealthReport::new(checks)
     }
 }
@@ -259,7 +291,7 @@ async fn check_database(
 pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
-    /// The components by name: `application`, `broker`, `bridges.NAME.DIRECTION`, `listeners.ID`,
+    /// The components by name: `application`, `broker`, `member`, `bridges.NAME.DIRECTION`, `listeners.ID`,
     /// `connection_factories.NAME` and `data_sources.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }

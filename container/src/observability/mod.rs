@@ -13,6 +13,7 @@ mod endpoint;
 mod health;
 mod log_writer;
 pub(crate) mod logging;
+mod member;
 mod monitor;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
@@ -25,4 +26,6 @@ pub(crate) use health::Components;
 pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
 pub use log_writer::LogWriter;
 pub use logging::{EscapedFields, log_filter};
+#[doc(hidden)]
+pub use member::{MemberState, ObservedMember};
 pub(crate) use monitor::Monitor;

@@ -53,6 +53,9 @@ impl Sampler {
     }
 
     pub(super) fn sample(&self) {
+        if let Some(member) = self.health.member() {
+            member.record();
+        }
         let Phase::Running(components) = self.health.phase() else { return };
         self.sample_listeners(&components.listeners);
         describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");

@@ -18,9 +18,11 @@ x-member: &member
   configs:
     - source: broker
       target: /etc/corriere/broker.toml
-  # Succeeds on every member while the cluster has a leader.
+  # Succeeds while this member has caught up with a leader. Exit code 3 means that only another member has not.
   healthcheck:
-    test: [CMD, corriere, cluster, status, --config, /etc/corriere/broker.toml]
+    test: >-
+      corriere cluster status --config /etc/corriere/broker.toml --address "$$CORRIERE__BROKER__REPLICATION__NODE:61620"
+      || [ $$? -eq 3 ]
     interval: 5s
     start_period: 1m
 
@@ -37,7 +39,7 @@ services:
         target: /setup.sh
     volumes: ["secrets:/secrets"]
 
-  # Only the leader opens its client and admin ports.
+  # Only the leader serves clients and the admin API.
   a:
     <<: *member
     environment:

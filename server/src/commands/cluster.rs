@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use corriere::config::Document;
 use corriere_journal::JournalOptions;
-use corriere_replication::{ClusterClient, Member, MemberStatus};
+use corriere_replication::{ClusterClient, Condition, Member, MemberStatus};
 use corriere_store::fs::Disk;
 use serde_json::json;
 
@@ -16,6 +16,11 @@ use crate::member;
 use crate::terminal::Terminal;
 
 const HEADER: &[&str] = &["MEMBER", "ADDRESS", "ROLE", "STATE", "LAG"];
+
+/// The error for a cluster that works, but in which the named members have not caught up. The exit code is 3.
+#[derive(Debug, thiserror::Error)]
+#[error("not caught up: {0}; stop no other member")]
+pub(crate) struct Degraded(String);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -54,7 +59,10 @@ pub(crate) struct Certificates {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the members with their roles and lag. This is the default command. Exits with 1 if there is no leader.
+    /// List the members with their roles and lag. This is the default command.
+    ///
+    /// Exits with 0 if all members have caught up, so that one may be stopped. Exits with 1 if the member that was
+    /// asked has no working leader or has not caught up, and with 3 if another member has not caught up.
     Status,
     /// Permit a new member to join. It becomes a voter when it has been started and has caught up.
     Add {
@@ -143,6 +151,7 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
     let status = client.status().await?;
     let row = |it: &MemberStatus| {
         let state = match (it.is_up, status.is_leader) {
+            (true, true) if !it.is_caught_up => "behind",
             (true, _) => "up",
             (false, true) => "down",
             (false, false) => "unknown",
@@ -155,11 +164,23 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
     } else {
         terminal.table(&status.members, HEADER, row)?;
     }
-    if !status.is_leader {
-        let (node, applied) = (status.node, status.applied);
-        return Err(
-            Incomplete(format!("no leader answers; member `{node}` has applied {applied} entries")).into()
-        );
-    }
-    Ok(())
+    let problem = match status.condition {
+        _ if !status.is_leader => {
+            format!(
+                "no working leader answers; member `{}` has applied {} entries",
+                status.node, status.applied
+            )
+        }
+        Condition::NoLeader => "the member that was asked has no contact with the leader".to_owned(),
+        Condition::CatchingUp => {
+            "the member that was asked has not caught up; stop no other member".to_owned()
+        }
+        Condition::Degraded => {
+            let behind = status.members.iter().filter(|it| !it.is_caught_up);
+            let names: Vec<_> = behind.map(|it| format!("member `{}`", it.name)).collect();
+            return Err(Degraded(names.join(", ")).into());
+        }
+        Condition::Complete => return Ok(()),
+    };
+    Err(Incomplete(problem).into())
 }

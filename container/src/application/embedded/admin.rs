@@ -14,7 +14,7 @@ use corriere_net::Network;
 
 use super::Cluster;
 use crate::application::bind_error::invalid_address;
-use crate::config::{ConfigError, Setting};
+use crate::config::{ConfigError, EmbeddedBrokerConfig, Setting};
 use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
 use crate::observability::Health;
 
@@ -59,6 +59,19 @@ impl Admin {
             server.url()
         );
         Ok(Self { server, application })
+    }
+
+    /// Opens the admin port, if there is one, to tell operators which member of the cluster leads.
+    pub(super) async fn start_follower(
+        table: &EmbeddedBrokerConfig,
+        cluster: Arc<dyn Cluster>,
+    ) -> Result<Option<AdminServer>, ConfigError> {
+        let Some(setting) = &table.admin else { return Ok(None) };
+        let network = super::network::build(table)?;
+        let address = Self::check(setting, &network)?;
+        let explain = Arc::new(move || cluster.state().refusal());
+        let started = AdminServer::start_follower(&address, network, explain).await;
+        started.map(Some).map_err(|error| config_error(setting, error))
     }
 
     /// Gives the admin server access to the application's listeners and health checks, so that the web

@@ -1,6 +1,5 @@
 //! The interface through which the `corriere` program supplies a replicated message store.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -12,11 +11,12 @@ use super::local_journal;
 use crate::application::Error;
 use crate::application::standby::Standby;
 use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig, ReplicationConfig, Setting};
+use crate::observability::ObservedMember;
 
 /// This process's member of a replicated cluster. It outlives the application, which runs only while the member
 /// leads. An error is the reason why the member cannot run.
 #[async_trait]
-pub trait Cluster: Debug + Send + Sync {
+pub trait Cluster: ObservedMember {
     /// Validates the settings without starting the member.
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String>;
 

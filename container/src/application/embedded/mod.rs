@@ -233,7 +233,14 @@ async fn open_store(
     if let (Some(settings), Some(cluster), Some(journal)) =
         (&table.replication, cluster, local_journal(table))
     {
+        standby.health.set_member(cluster.clone());
+        #[cfg(feature = "admin")]
+        let follower = admin::Admin::start_follower(table, Arc::clone(cluster)).await?;
         let store = cluster::open(&**cluster, settings, journal, standby).await?;
+        #[cfg(feature = "admin")]
+        if let Some(follower) = follower {
+            follower.stop().await;
+        }
         return Ok((store, Some("a replicated store".to_owned())));
     }
     #[cfg(feature = "sql")]

@@ -1,0 +1,70 @@
+//! The state of this process's member of a replicated cluster, which exists whether or not the broker runs.
+
+use std::fmt::Debug;
+
+/// A member of a cluster, as health checks and metrics see it.
+pub trait ObservedMember: Debug + Send + Sync {
+    /// Returns the member's state, without I/O.
+    fn state(&self) -> MemberState;
+}
+
+/// The state of a member. The default describes one that has not joined its cluster yet.
+#[derive(Clone, Debug, Default)]
+pub struct MemberState {
+    /// Whether the member leads and makes progress.
+    pub is_leader: bool,
+    /// Whether the member leads or is in contact with a leader that makes progress.
+    pub has_leader: bool,
+    /// The leader's name and host, if the member knows them.
+    pub leader: Option<(String, String)>,
+    /// Whether the member votes and has the recent entries.
+    pub is_caught_up: bool,
+    /// Whether all members have caught up.
+    pub is_cluster_complete: bool,
+    /// The Raft term.
+    pub term: u64,
+    /// The number of log entries that the member has applied.
+    pub applied: u64,
+    /// The number of entries in the member's log that it has not applied yet.
+    pub pending: u64,
+}
+
+impl MemberState {
+    /// Explains why the member serves no clients, and says which member does.
+    #[must_use]
+    pub fn refusal(&self) -> String {
+        match &self.leader {
+            Some(_) if self.is_leader => "this member is taking over as the leader; try again".to_owned(),
+            Some((name, host)) => {
+                format!("this member is not the leader; the leader is member `{name}` on {host}")
+            }
+            None => {
+                "this member is not the leader, and knows of none; see `corriere cluster status`".to_owned()
+            }
+        }
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(super) fn record(&self) {
+        for (name, description, value) in [
+            ("corriere_member_leader", "Whether this member leads.", self.is_leader.into()),
+            (
+                "corriere_member_has_leader",
+                "Whether this member has a working leader.",
+                self.has_leader.into(),
+            ),
+            ("corriere_member_caught_up", "Whether this member has caught up.", self.is_caught_up.into()),
+            (
+                "corriere_member_cluster_complete",
+                "Whether all members have caught up.",
+                self.is_cluster_complete.into(),
+            ),
+            ("corriere_member_term", "The Raft term, which grows with each election.", self.term),
+            ("corriere_member_applied_entries", "Log entries that this member has applied.", self.applied),
+            ("corriere_member_pending_entries", "Log entries that it has yet to apply.", self.pending),
+        ] {
+            metrics::describe_gauge!(name, description);
+            metrics::gauge!(name).set(value as f64);
+        }
+    }
+}
