@@ -16,7 +16,7 @@ fn destroyed_cluster_is_restored_from_a_backup_that_was_taken_under_load() {
     let directory = members.directory.path().to_owned();
     members.start_all();
     members.settle();
-    // Only the leader opens its admin port, and an election may interrupt the backup.
+    // Only the leader serves the admin API, and an election may interrupt the backup.
     let admin_ports = Vec::from_iter(members.ports.iter().map(|ports| ports.admin));
     let on_leader = |arguments: &str| {
         admin_ports.iter().find_map(|port| {

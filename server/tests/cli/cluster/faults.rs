@@ -6,6 +6,7 @@ use std::fs;
 
 use nix::sys::signal::Signal;
 
+use super::health::{self, HealthChecker};
 use super::history::{History, Id};
 use super::java::JavaClients;
 use super::members::{Members, NAMES};
@@ -20,6 +21,8 @@ enum Fault {
     Kill,
     KillAll,
     Pause,
+    SlowLinks,
+    SmallPackets,
     Terminate,
     DeletedDirectory,
     CorruptFile,
@@ -29,10 +32,12 @@ enum Fault {
     Partition { outgoing: bool, incoming: bool },
 }
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 14] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::Pause,
+    Fault::SlowLinks,
+    Fault::SmallPackets,
     Fault::Terminate,
     Fault::DeletedDirectory,
     Fault::CorruptFile,
@@ -89,6 +94,7 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
     members.settle();
     let mut clients = AllClients::start(&members.broker_urls());
     let archived = clients.rust.archive();
+    let checker = HealthChecker::start(&members);
     let mut faults = Vec::new();
     for number in 1..=count.unwrap_or(FAULTS.len() as u64) {
         if faults.is_empty() {
@@ -107,6 +113,7 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
         members.namespaces.as_ref().unwrap().heal();
         members.start_all();
         serve(&mut clients);
+        checker.check(&members);
     }
     assert_eq!(members.check_history(&clients.finish()), [], "seed {seed}");
 }
@@ -135,6 +142,8 @@ fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: 
             wait_for_another_leader(members);
             members.signal(victim, Signal::SIGCONT);
         }
+        Fault::SlowLinks => health::limit_bandwidth(members),
+        Fault::SmallPackets => health::limit_packet_size(members, victim),
         Fault::Terminate => members.terminate(victim),
         Fault::DeletedDirectory => members.wipe(victim),
         Fault::CorruptFile => {

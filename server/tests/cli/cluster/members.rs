@@ -84,6 +84,10 @@ impl Members {
         format!("{}:{}", self.host(index), self.ports[index].replication)
     }
 
+    pub(super) fn management(&self, index: usize) -> String {
+        format!("{}:{}", self.host(index), self.ports[index].management)
+    }
+
     pub(super) fn broker_urls(&self) -> Vec<String> {
         self.ports
             .iter()
@@ -120,7 +124,7 @@ impl Members {
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);
         }
-        command.env("CORRIERE__MANAGEMENT__LISTEN", format!("127.0.0.1:{}", ports.management));
+        command.env("CORRIERE__MANAGEMENT__LISTEN", self.management(index));
         command.current_dir(self.directory.path()).stdin(Stdio::null()).stdout(Stdio::null());
         self.processes[index] = Some(command.stderr(File::create(self.log(index)).unwrap()).spawn().unwrap());
     }

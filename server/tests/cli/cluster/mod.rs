@@ -3,6 +3,7 @@
 mod backup;
 mod bridge;
 mod faults;
+mod health;
 #[path = "../../../../replication/tests/cluster/history.rs"]
 mod history;
 mod java;
@@ -19,6 +20,8 @@ mod random;
 #[path = "../../../../replication/tests/cluster/workload.rs"]
 mod workload;
 
+use std::time::Duration;
+
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
@@ -28,9 +31,13 @@ use self::workload::{Clients, wait_for, wait_until};
 use crate::support::{corriere, finish};
 
 fn get(port: u16, path: &str) -> Option<(u16, String)> {
+    get_from(&format!("127.0.0.1:{port}"), path)
+}
+
+fn get_from(address: &str, path: &str) -> Option<(u16, String)> {
     let request =
-        ureq::get(format!("http://127.0.0.1:{port}{path}")).config().proxy(None).http_status_as_error(false);
-    let mut response = request.build().call().ok()?;
+        ureq::get(format!("http://{address}{path}")).config().proxy(None).http_status_as_error(false);
+    let mut response = request.timeout_global(Some(Duration::from_secs(5))).build().call().ok()?;
     Some((response.status().as_u16(), response.body_mut().read_to_string().ok()?))
 }
 
@@ -114,8 +121,8 @@ fn handover_is_not_logged_as_a_failure() {
     let logs = || paths.each_ref().map(|path| std::fs::read_to_string(path).unwrap()).concat();
     wait_until("a broker has handed over", || {
         let leader = members.settle();
-        // Only the leader's broker opens the admin port.
-        if get(members.ports[leader].admin, "/api/v1/members").is_some() {
+        // Only the leader's broker serves the admin API.
+        if get(members.ports[leader].admin, "/api/v1/members").is_some_and(|(code, _)| code == 200) {
             members.operate("transfer");
         }
         logs().contains("waiting until this member leads again")

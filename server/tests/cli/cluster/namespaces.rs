@@ -91,6 +91,18 @@ impl Namespaces {
         )));
     }
 
+    /// Passes all packets that a member sends through a token bucket filter with the given options of `tc`.
+    pub(super) fn limit_uplink(&self, index: usize, options: &str) {
+        assert!(succeeds(&format!(
+            "nsenter -t {} -n tc qdisc add dev eth0 root tbf {options}",
+            self.0[index].id()
+        )));
+    }
+
+    pub(super) fn restore_uplink(&self, index: usize) {
+        assert!(succeeds(&format!("nsenter -t {} -n tc qdisc delete dev eth0 root", self.0[index].id())));
+    }
+
     pub(super) fn heal(&self) {
         assert!(succeeds("while ip rule delete priority 100 2> /dev/null; do :; done"));
     }
