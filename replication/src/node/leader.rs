@@ -83,6 +83,10 @@ async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Se
 
 /// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
 async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Result<Option<Session>, Error> {
+    // Each attempt would add an entry to those that are stuck.
+    if running.health.lock().is_stalled {
+        return Ok(None);
+    }
     // Once this entry is applied, so is every entry of an earlier broker that will ever be.
     if !propose(running, leader, Proposal::default()).await {
         return Ok(None);
