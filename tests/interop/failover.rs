@@ -128,3 +128,22 @@ async fn transacted_consumer_commits_each_message_once_across_broker_restarts() 
     assert_eq!(broker.stats(QUEUE).pending, 0, "{output}");
     broker.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn transaction_is_atomic_if_the_connection_fails_just_before_the_commit() {
+    let broker = TestBroker::start("cut-before-commit", "").await;
+    let output = run("CutConnection", &[broker.url(), "before-commit"]).await.expect_success();
+    assert!(output.starts_with("rolled back") && output.ends_with("committed\n"), "{output}");
+    assert_eq!((broker.stats("in").acknowledged, broker.stats("out").pending), (1, 1), "{output}");
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn listener_resumes_after_two_failovers_during_one_message() {
+    let broker = TestBroker::start("cut-twice", "").await;
+    let output = run("CutConnection", &[broker.url(), "twice-in-listener"]).await.expect_success();
+    assert_eq!(lines_with(&output, "received"), ["after"]);
+    broker.stop().await;
+}

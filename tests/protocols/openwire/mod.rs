@@ -10,6 +10,7 @@ mod connections;
 mod disconnect;
 mod durable;
 mod errors;
+mod failover;
 mod flow_control;
 mod frames;
 mod log;

@@ -25,6 +25,8 @@ pub(super) enum CloseReason {
     /// The broker has stopped or failed, or has closed the connection. The client gets no error, because a
     /// failover client passes errors to the application but hides a closed socket from it.
     ProviderLost,
+    /// A failover client has not resumed its consumers, and must reconnect.
+    ConsumersSuspended,
     /// The acceptor is stopping.
     Stopping,
 }

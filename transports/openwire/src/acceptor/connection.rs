@@ -26,6 +26,7 @@ use super::lost_sends::LostSends;
 use super::pulls::PullTimers;
 use super::reject::reject_handshake;
 use super::shared::Shared;
+use super::suspended::ResumeTimer;
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
 use crate::codec::{Structure, structures as wire};
@@ -85,8 +86,7 @@ pub(super) struct Connection {
     /// [`Deliveries`].
     pub(super) consumers: HashMap<(i64, i64), SubscriptionId>,
     pub(super) transactions: Transactions,
-    /// Whether the client opened this connection to replace a failed one (a failover reconnect).
-    pub(super) is_failover_reconnect: bool,
+    pub(super) resume_timer: ResumeTimer,
     pub(super) cluster_updates: ClusterUpdates,
     pub(super) pull_timers: PullTimers,
     /// The frame size limit in bytes, which also limits the decoded size of a message.
@@ -168,7 +168,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         lost_sends: LostSends::default(),
         returned: 0,
         logged_rejections: LookupSet::new(),
-        is_failover_reconnect: false,
+        resume_timer: ResumeTimer::default(),
         last_number: 0,
     };
     let close_reason = connection.run(&mut reader, events, &mut writer_task, &mut stopping).await;
@@ -211,6 +211,7 @@ impl Connection {
                     self.on_pull_timeout(subscription);
                     Ok(())
                 }
+                () = self.resume_timer.expired() => self.check_resumed(),
                 control = self.cluster_updates.next() => {
                     self.deliveries.send_notification(control);
                     Ok(())
@@ -227,6 +228,13 @@ impl Connection {
                 return CloseReason::ProviderLost;
             }
         }
+    }
+
+    fn check_resumed(&self) -> Result<(), CloseReason> {
+        if self.deliveries.lock().consumers.values().any(|consumer| consumer.may_be_suspended) {
+            return Err(CloseReason::ConsumersSuspended);
+        }
+        Ok(())
     }
 
     pub(super) fn demand(&self, reader: &mut CommandReader) -> Demand {

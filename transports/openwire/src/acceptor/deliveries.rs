@@ -36,6 +36,8 @@ pub(super) enum Outgoing {
     Advisory(Advisory),
     /// Tells the writer task whom to charge for the deliveries that follow.
     LoggedIn(Budget),
+    /// Tells the writer task that a failover client has begun to restore its state.
+    Reconnecting,
 }
 
 impl Outgoing {
@@ -49,7 +51,7 @@ impl Outgoing {
             Self::Response(Structure::ConnectionError(it)) => ITEM_BYTES + text_bytes(&it.exception),
             Self::Response(_) | Self::Advisory(_) => ITEM_BYTES,
             Self::Delivery(delivery) if delivery.is_pulled => ITEM_BYTES,
-            Self::Delivery(_) | Self::Notification(_) | Self::LoggedIn(_) => 0,
+            Self::Delivery(_) | Self::Notification(_) | Self::LoggedIn(_) | Self::Reconnecting => 0,
         }
     }
 }
@@ -115,6 +117,8 @@ pub(super) struct Consumer {
     pub(super) is_durable: bool,
     /// Whether the consumer has a prefetch window, meaning that its prefetch size is greater than zero.
     pub(super) has_window: bool,
+    /// Whether the consumer has no prefetch and has never pulled, like one that a failover client has suspended.
+    pub(super) may_be_suspended: bool,
     /// The original `ConsumerInfo`, kept only for pull consumers of non-Corriere clients. It is used to
     /// reopen the consumer if the client later switches to a non-zero prefetch.
     pub(super) pull_info: Option<Box<wire::ConsumerInfo>>,
@@ -141,6 +145,7 @@ impl Consumer {
             destination: info.destination.clone(),
             is_browser: info.browser,
             is_durable: durable_name(info).is_some(),
+            may_be_suspended: info.prefetch_size == 0 && !info.browser,
             has_window,
             pull_info: pulls.then(|| Box::new(info.clone())),
             unacked: if acknowledges { UnackedDeliveries::default() } else { UnackedDeliveries::disabled() },

@@ -35,6 +35,7 @@ mod pulls;
 mod reject;
 mod shared;
 mod shutdown;
+mod suspended;
 mod transactions;
 #[cfg(feature = "udp")]
 mod udp;

@@ -90,6 +90,13 @@ impl Connection {
                 }
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
+            CloseReason::ConsumersSuspended => {
+                tracing::warn!(
+                    %peer, client_id = self.client_id(),
+                    "closing connection so that the client reconnects: it has not resumed its consumers after a failover"
+                );
+                self.finish(&mut reader, Instant::now() + close_linger).await;
+            }
             CloseReason::Stopping => {
                 // `finish` reads the remaining input.
                 discard_input = false;
@@ -156,10 +163,12 @@ impl Connection {
     /// the input or at `deadline`.
     async fn process_remaining_input(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.close_output();
-        self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
+        if self.upstream.is_some() {
+            self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
+        }
     }
 
-    /// Closes the connection gracefully when the acceptor stops. Executes the commands already received,
+    /// Closes the connection gracefully and without an error. Executes the commands already received,
     /// writes their responses and closes the write half of the socket. From then on, an incoming command is
     /// executed only if it is a send or an ack and requires no response.
     ///

@@ -3,10 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::{Instant, sleep_until};
+
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
 use crate::dialect::Dialect;
 use crate::link::{CommandWriter, LinkError, drain_outbox};
+
+/// How long the socket of a reconnecting client stays open at least. ActiveMQ's `FailoverTransport` ignores a failure
+/// between the last command that it restores and the end of `doReconnect`. It notices only when it next writes, which a
+/// waiting consumer never does.
+const RESTORE_TIME: Duration = Duration::from_millis(500);
 
 pub(super) struct WriteLoop {
     pub(super) shared: Arc<Shared>,
@@ -23,6 +30,7 @@ impl WriteLoop {
     /// Fails on a socket error, or if a response exceeds the client's maximum frame size.
     pub(super) async fn run(self, mut writer: CommandWriter) -> Result<(), LinkError> {
         let Self { shared, deliveries, dialect, keep_alive } = self;
+        let mut earliest_close = None;
         let encode = |outgoing: Outgoing, writer: &mut CommandWriter| {
             deliveries.write_backlog.remove(outgoing.backlog_bytes());
             match outgoing {
@@ -32,6 +40,7 @@ impl WriteLoop {
                 Outgoing::LoggedIn(budget) => {
                     writer.socket.charge_to(budget, &shared.options.network.limits());
                 }
+                Outgoing::Reconnecting => earliest_close = Some(Instant::now() + RESTORE_TIME),
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
                 Outgoing::Delivery(mut delivery) => {
                     shared.advisory_publisher.stamp(&mut delivery.dispatch.message);
@@ -50,6 +59,9 @@ impl WriteLoop {
             Ok(())
         };
         drain_outbox(&deliveries.outbox, &mut writer, keep_alive, encode).await?;
+        if let Some(earliest_close) = earliest_close {
+            sleep_until(earliest_close).await;
+        }
         writer.shutdown().await
     }
 }

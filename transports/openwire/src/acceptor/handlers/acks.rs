@@ -53,7 +53,7 @@ impl Connection {
         };
         if let Some(transaction) = &transaction {
             self.transactions.check_open(transaction)?;
-            self.transactions.record_work(Some(transaction));
+            self.transactions.record_work(Some(transaction), id.session_id);
         }
         let mut state = self.deliveries.lock();
         let consumer = state.consumers.get_mut(&subscription);

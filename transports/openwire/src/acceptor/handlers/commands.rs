@@ -113,6 +113,9 @@ impl Connection {
             self.respond(responder, self.provider().map(drop));
             return Ok(());
         }
+        if info.failover_reconnect {
+            self.deliveries.outbox.push(Outgoing::Reconnecting);
+        }
         let id = &info.connection_id.value;
         let text = |text: Option<Arc<str>>| text.filter(|text| !text.is_empty());
         let options = ConnectOptions {
@@ -135,7 +138,10 @@ impl Connection {
                     self.deliveries.outbox.push(Outgoing::LoggedIn(budget));
                     self.is_closed = false;
                     self.client_id = client_id;
-                    self.is_failover_reconnect = info.failover_reconnect;
+                    if info.failover_reconnect {
+                        self.transactions.expect_replay();
+                        self.resume_timer.start(self.shared.provider.clock());
+                    }
                     if info.manageable && info.fault_tolerant {
                         self.cluster_updates.start(self.shared.options.network.cluster_urls());
                     }

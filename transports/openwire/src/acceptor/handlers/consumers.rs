@@ -87,6 +87,10 @@ impl Connection {
         if id.session_id == DEFAULT_SESSION
             && let Some(interest) = AdvisoryInterest::from_destination(destination)
         {
+            // This consumer is as old as the connection, so it would have been suspended with the others.
+            if info.prefetch_size > 0 {
+                self.resume_timer.cancel();
+            }
             let consumer = info.consumer_id;
             // Another `WatchEvents` would repeat the existing destinations to the other advisory consumers.
             let is_watching = self.deliveries.lock().advisory_consumers.is_watching();
@@ -248,8 +252,11 @@ impl Connection {
             self.forward_credit(subscription);
         } else {
             let mut state = self.deliveries.lock();
-            let is_new =
-                state.consumers.get_mut(&subscription).is_some_and(|consumer| consumer.pulls.begin());
+            let mut is_new = false;
+            if let Some(consumer) = state.consumers.get_mut(&subscription) {
+                consumer.may_be_suspended = false;
+                is_new = consumer.pulls.begin();
+            }
             drop(state);
             if is_new {
                 provider.submit_oneway(Command::GrantCredit { subscription, credit: 1 });

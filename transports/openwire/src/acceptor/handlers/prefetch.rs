@@ -29,6 +29,7 @@ impl Connection {
             return Ok(());
         };
         self.check_owner(&id.connection_id, "the consumer")?;
+        self.resume_timer.cancel();
         let Some(&subscription) = self.consumers.get(&(id.session_id, id.value)) else {
             self.respond_ok(responder);
             return Ok(());

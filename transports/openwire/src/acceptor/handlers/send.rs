@@ -103,7 +103,7 @@ impl Connection {
         })?;
         let producer = producer.number;
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
-        self.transactions.record_work(transaction.as_ref());
+        self.transactions.record_work(transaction.as_ref(), id.session_id);
         let producer_ack = self.producer_ack(message, responder).map(Box::new);
         let must_not_block = self.dialect.has_droppable_sends()
             && message.droppable

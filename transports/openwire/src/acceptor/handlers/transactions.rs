@@ -3,6 +3,7 @@
 use corriere_core::TransactionId;
 use corriere_core::provider::{AcceptorCommand, Command, Confirmation, ProviderError};
 
+use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::codec::structures::{self as wire, TransactionOperation};
 
@@ -35,11 +36,8 @@ impl Connection {
             }
             TransactionOperation::CommitOnePhase => {
                 self.transactions.mark_ending(&transaction);
-                // After failover, the ActiveMQ client replays a transaction's begin and sends, but not its acks.
-                // Committing an empty transaction would report success for messages that will be redelivered.
-                if self.is_failover_reconnect && self.transactions.is_empty(&transaction) {
-                    let reason =
-                        "transaction is empty after failover, so its acknowledgements may have been lost";
+                self.transactions.end_replay();
+                if let Err(reason) = self.check_no_ack_is_lost(&transaction) {
                     self.mark_rollback_only(info.transaction_id.as_ref(), &reason);
                 }
                 let command = Command::Commit { transaction: transaction.clone(), one_phase: true };
@@ -69,6 +67,23 @@ impl Connection {
                 info.operation
             ))),
         }
+    }
+
+    /// After a failover, ActiveMQ's client replays a transaction's begin and sends, but not its acks. A transaction that
+    /// may have been replayed therefore commits only if it has an ack from every consumer that could have taken part.
+    fn check_no_ack_is_lost(&self, transaction: &TransactionId) -> Result<(), &'static str> {
+        let Some(work) = self.transactions.replayed_work(transaction) else { return Ok(()) };
+        let Some(session) = work.session else {
+            return Err("transaction is empty after failover, so its acknowledgements may have been lost");
+        };
+        for (&(owner, _), subscription) in &self.consumers {
+            // A connection consumer delivers to any session.
+            let could_take_part = owner == session || owner == DEFAULT_SESSION;
+            if could_take_part && !work.acknowledged.contains(subscription) {
+                return Err("a failover may have lost the transaction's acknowledgements");
+            }
+        }
+        Ok(())
     }
 
     /// Forwards an XA request to the provider. The branch's acks are settled later, on `BranchCompleted`,
