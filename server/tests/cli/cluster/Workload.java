@@ -52,6 +52,7 @@ public final class Workload {
                 new Consumer("java.auto", Session.AUTO_ACKNOWLEDGE),
                 new Consumer("java.client", Session.CLIENT_ACKNOWLEDGE),
                 new Consumer("java.transacted", Session.SESSION_TRANSACTED));
+        ActiveMQConnection forwarder = startForwarder();
         Producer plain = new Producer(PLAIN_PRODUCER, Session.AUTO_ACKNOWLEDGE);
         Producer transacted = new Producer(TRANSACTED_PRODUCER, Session.SESSION_TRANSACTED);
         plain.start();
@@ -71,6 +72,26 @@ public final class Workload {
         }
         plain.connection.close();
         transacted.connection.close();
+        forwarder.close();
+    }
+
+    /** Starts the Java stage of the pipeline in {@code pipeline.rs}. */
+    private static ActiveMQConnection startForwarder() throws JMSException {
+        ActiveMQConnection connection = connect();
+        Session session = connection.createSession(true, Session.SESSION_TRANSACTED);
+        MessageProducer producer = session.createProducer(session.createQueue("pipeline.rust"));
+        session.createConsumer(session.createQueue("pipeline.java")).setMessageListener(message -> {
+            try {
+                producer.send(session.createTextMessage(((TextMessage) message).getText()));
+                session.commit();
+            } catch (TransactionRolledBackException error) {
+                // The message has either moved or will be redelivered.
+            } catch (Throwable error) {
+                fail(error);
+            }
+        });
+        connection.start();
+        return connection;
     }
 
     private static ActiveMQConnection connect() throws JMSException {

@@ -1,4 +1,4 @@
-//! Injects faults into three processes while Rust and Java clients use them.
+//! Injects faults into three processes while Rust, Java and AMQP clients use them.
 //!
 //! `CORRIERE_SEED` selects the faults and their victims, and `CORRIERE_FAULTS` is their number.
 
@@ -11,6 +11,7 @@ use super::history::{History, Id};
 use super::java::JavaClients;
 use super::members::{Members, NAMES};
 use super::namespaces::{Isolation, Namespaces, enlarge_disk, fill_disk};
+use super::pipeline::Pipeline;
 use super::random::{Random, env_u64};
 use super::workload::{Clients, body, wait_until};
 
@@ -49,31 +50,40 @@ const FAULTS: [Fault; 14] = [
     Fault::Partition { outgoing: false, incoming: true },
 ];
 
-/// The clients in both languages. Each language gets every permit.
+/// The clients in all languages. Each group gets every permit.
 struct AllClients {
     rust: Clients,
     java: JavaClients,
+    pipeline: Pipeline,
 }
 
 impl AllClients {
-    fn start(brokers: &[String]) -> Self {
-        Self { rust: Clients::start(brokers), java: JavaClients::start(brokers) }
+    fn start(members: &Members) -> Self {
+        let brokers = members.broker_urls();
+        Self {
+            rust: Clients::start(&brokers),
+            java: JavaClients::start(&brokers),
+            pipeline: Pipeline::start(members),
+        }
     }
 
     fn allow(&mut self, count: usize) {
+        self.pipeline.allow(count);
         self.java.allow(count);
         self.rust.allow(count);
     }
 
     fn outstanding(&mut self) -> usize {
-        self.rust.outstanding().max(self.java.outstanding())
+        self.rust.outstanding().max(self.java.outstanding()).max(self.pipeline.outstanding())
     }
 
     fn finish(self) -> History {
+        let pipeline = self.pipeline.finish();
         // Java also sends to the queue that the Rust consumer drains.
         let java = self.java.finish();
         let mut history = self.rust.finish();
         history.sends.extend(java.sends);
+        history.sends.extend(pipeline.sends);
         // Each queue has one consumer, so the order between the languages does not matter.
         history.events.extend(java.events);
         history
@@ -81,7 +91,7 @@ impl AllClients {
 }
 
 #[test]
-#[ignore = "needs Java and namespaces, and injects faults at random times; run `cargo xtask interop`"]
+#[ignore = "needs Java, Proton and namespaces, and injects faults at random times; run `cargo xtask interop`"]
 fn real_cluster_keeps_its_guarantees_despite_faults() {
     let name = "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults";
     let namespaces = match Namespaces::isolate(name, 3) {
@@ -92,7 +102,7 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
     let (mut members, mut random) = (Members::new(3, Some(namespaces)), Random::new(seed));
     members.start_all();
     members.settle();
-    let mut clients = AllClients::start(&members.broker_urls());
+    let mut clients = AllClients::start(&members);
     let archived = clients.rust.archive();
     let checker = HealthChecker::start(&members);
     let mut faults = Vec::new();

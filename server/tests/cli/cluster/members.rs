@@ -41,6 +41,7 @@ pub(super) struct Members {
 pub(super) struct Ports {
     replication: u16,
     clients: u16,
+    amqp: u16,
     pub(super) mqtt: u16,
     pub(super) admin: u16,
     pub(super) management: u16,
@@ -51,6 +52,7 @@ impl Members {
         let ports = |_| Ports {
             replication: free_port(),
             clients: free_port(),
+            amqp: free_port(),
             mqtt: free_port(),
             admin: free_port(),
             management: free_port(),
@@ -96,6 +98,10 @@ impl Members {
             .collect()
     }
 
+    pub(super) fn amqp_url(&self, index: usize) -> String {
+        format!("amqp://{}:{}", self.host(index), self.ports[index].amqp)
+    }
+
     pub(super) fn disk(&self, index: usize) -> PathBuf {
         self.directory.path().join(NAMES[index])
     }
@@ -120,6 +126,7 @@ impl Members {
             &format!("127.0.0.1:{}", ports.admin),
         ]);
         command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
+        command.args(["--listen", &self.amqp_url(index)]);
         command.args((0..self.ports.len()).map(|it| format!("--member={}={}", NAMES[it], self.address(it))));
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);

@@ -9,6 +9,8 @@ mod history;
 mod java;
 mod members;
 mod namespaces;
+mod pipeline;
+mod program;
 #[path = "../../../../tests/src/random.rs"]
 #[allow(
     dead_code,
