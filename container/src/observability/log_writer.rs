@@ -28,9 +28,12 @@ static STANDARD_ERROR: LazyLock<Option<Arc<LineQueue>>> =
 /// `#[corriere::main]` flushes at its end.
 ///
 /// ```no_run
-/// use corriere_container::observability::LogWriter;
+/// // Needs the crate `tracing-subscriber`.
+/// use corriere::observability::LogWriter;
 ///
-/// tracing_subscriber::fmt().with_writer(|| LogWriter).init();
+/// fn main() {
+///     tracing_subscriber::fmt().with_writer(|| LogWriter).init();
+/// }
 /// ```
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogWriter;

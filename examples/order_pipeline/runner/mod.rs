@@ -45,7 +45,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     let started_at = Instant::now();
     let result = tokio::select! {
         result = embedded::run(&app, input, arguments.stall_timeout()) => result,
-        signal = signal => Err(RunError::Interrupted(signal?)),
+        signal = signal => Err(RunError::Interrupted(signal)),
     };
     if matches!(&result, Err(error) if error.is_resume_error()) {
         app.stop().await;
@@ -64,7 +64,7 @@ async fn run_remote(
     arguments: &Arguments,
     url: &str,
     input: &Input,
-    signal: impl Future<Output = Result<&'static str, Error>>,
+    signal: impl Future<Output = &'static str>,
 ) -> Result<(), RunError> {
     let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
     let app = match arguments.role {
@@ -81,10 +81,7 @@ async fn run_remote(
     let result = tokio::select! {
         result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
         error = mailer.failed() => Err(RunError::Outbox(error)),
-        signal = signal => {
-            let signal = signal?;
-            if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) }
-        }
+        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
     };
     app.stop().await;
     if !is_worker {

@@ -38,15 +38,15 @@ impl Future for ShutdownSignal {
 /// async fn main() -> Result<(), Error> {
 ///     let signal = termination_signal()?;
 ///     let app = Application::start().await?;
-///     println!("interrupted by {}", signal.await?);
+///     println!("interrupted by {}", signal.await);
 ///     app.stop().await;
 ///     Ok(())
 /// }
 /// ```
 ///
 /// # Errors
-/// This function or its future returns [`Error::Signals`] if the handlers cannot be installed.
-pub fn termination_signal() -> Result<impl Future<Output = Result<&'static str, Error>>, Error> {
+/// Returns [`Error::Signals`] if the handlers cannot be installed.
+pub fn termination_signal() -> Result<impl Future<Output = &'static str>, Error> {
     let mut signals = Signals::listen()?;
     Ok(async move { signals.next().await })
 }
