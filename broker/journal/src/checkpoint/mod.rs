@@ -60,6 +60,9 @@ pub(crate) struct CheckpointPosition {
     /// The LSN up to which the journal was known to be durable when the checkpoint was written. Never less
     /// than `tail`.
     pub(crate) durable: Lsn,
+    /// The least length of the segments that this epoch writes to, in bytes, or 0 if it is unknown. The next startup
+    /// may have another `max_file_length`.
+    pub(crate) segment_bytes: u64,
 }
 
 impl Checkpoint {

@@ -42,6 +42,7 @@ pub(super) fn write(
             ("epoch", position.epoch),
             ("tail", position.tail.0),
             ("durable", position.durable.0),
+            ("segment_bytes", position.segment_bytes),
             ("last_id", counters.last_id.0),
             ("transaction", counters.transaction),
             ("prepared", counters.prepared),
@@ -155,8 +156,12 @@ pub(super) fn read(transaction: &ReadTransaction) -> Result<(Snapshot, Checkpoin
     if version > CHECKPOINT_VERSION {
         return Err(CheckpointError::NewerFormat { found: version });
     }
-    let position =
-        CheckpointPosition { epoch: get("epoch")?, tail: Lsn(get("tail")?), durable: Lsn(get("durable")?) };
+    let position = CheckpointPosition {
+        epoch: get("epoch")?,
+        tail: Lsn(get("tail")?),
+        durable: Lsn(get("durable")?),
+        segment_bytes: meta.get("segment_bytes").map_err(unreadable)?.map_or(0, |it| it.value()),
+    };
     let counters = Counters {
         last_id: StoredId(get("last_id")?),
         transaction: get("transaction")?,

@@ -32,7 +32,7 @@ fn open(files: &SimFileSystem) -> Result<(Checkpoint, Snapshot, CheckpointPositi
 }
 
 fn position(epoch: u64, tail: u64) -> CheckpointPosition {
-    CheckpointPosition { epoch, tail: Lsn(tail), durable: Lsn(tail) }
+    CheckpointPosition { epoch, tail: Lsn(tail), durable: Lsn(tail), segment_bytes: 4_096 }
 }
 
 fn local() -> StoreTransaction {

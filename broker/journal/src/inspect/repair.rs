@@ -23,6 +23,7 @@ use crate::index::reader::decode;
 use crate::index::{
     Changes, CorruptPage, Index, Operation, Reference, Snapshot, TransactionChange, TransactionSnapshot,
 };
+use crate::recovery::scan::length_error;
 use crate::segments::Segments;
 use crate::write::submission::Submission;
 use crate::write::writer::{WriteClass, WriteError, Writer};
@@ -138,7 +139,7 @@ impl Salvage {
             }
         });
         for segment in view.segments.live() {
-            if let Some(description) = segment.length_error() {
+            if let Some(description) = length_error(&view.segments, &segment, self.position) {
                 let description = format!("{description}; the truncated data is lost");
                 report.lost.push(Finding { file: segment.path, offset: Some(segment.length), description });
             }
@@ -383,8 +384,10 @@ impl Target {
         let path = self.directory.checkpoint();
         let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
         let mut checkpoint = Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
-        let written = checkpoint
-            .write(snapshot_to_changes(snapshot), CheckpointPosition { epoch, tail: end, durable: end });
+        let written = checkpoint.write(
+            snapshot_to_changes(snapshot),
+            CheckpointPosition { epoch, tail: end, durable: end, segment_bytes: 0 },
+        );
         written.and_then(|()| checkpoint.close()).map_err(OpenError::io(&path))?;
         let root = self.directory.root();
         let removed = self.files.remove(&self.directory.repair_marker());

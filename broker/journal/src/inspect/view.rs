@@ -138,7 +138,7 @@ impl DirectoryView {
         index: &mut Index,
     ) -> Result<ScanResult, ScanError> {
         let tail = Tail { from: position.tail, durable: position.durable, epoch: position.epoch };
-        check_lengths(&self.segments, tail.from)?;
+        check_lengths(&self.segments, position)?;
         scan(&self.segments, tail, |entry| index.apply(entry))
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn open(
     index.enable_paging(Arc::clone(&segments));
     let tail = Tail { from: position.tail, durable: position.durable, epoch: position.epoch };
     let mut progress = Progress::new(live.iter().map(|segment| segment.end().0).max(), position.tail);
-    check_lengths(&segments, tail.from).map_err(|error| OpenError::scan(error, directory.root()))?;
+    check_lengths(&segments, position).map_err(|error| OpenError::scan(error, directory.root()))?;
     let scanned = scan(&segments, tail, |entry| {
         progress.record(entry.lsn);
         index.apply(entry);
@@ -140,7 +140,12 @@ pub(super) fn open(
     // The writer has retired any segments after a torn write. Remove them from the index, because new
     // segments may start at different LSNs.
     index.retain_segments(&segments.live().iter().map(|segment| segment.base).collect::<Vec<_>>());
-    let position = CheckpointPosition { epoch, tail: scanned.end, durable: scanned.end };
+    let position = CheckpointPosition {
+        epoch,
+        tail: scanned.end,
+        durable: scanned.end,
+        segment_bytes: segments.max_file_length(),
+    };
     let mut changes = index.take_changes();
     let dead_segments = std::mem::take(&mut changes.dead_segments);
     let checkpoint_path = directory.checkpoint();

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::read_buffer::ReadBuffer;
+use crate::checkpoint::CheckpointPosition;
 use crate::error::ScanError;
 use crate::format::batch::{BatchHeader, BatchProbe, SECTOR_BYTES};
 use crate::format::change::Entry;
@@ -84,18 +85,41 @@ pub(crate) fn scan(
     Ok(scanned)
 }
 
-/// Checks that none of the segment files that extend beyond the LSN `tail` is truncated. Without this check,
+/// Checks that none of the segment files that extend beyond the checkpoint is truncated. Without this check,
 /// replay would mistake the truncation for a torn write and discard durable records.
 ///
 /// # Errors
 /// Returns [`ScanError::Corrupt`] if a segment has an invalid length.
-pub(crate) fn check_lengths(segments: &Segments, tail: Lsn) -> Result<(), ScanError> {
-    for segment in segments.live().into_iter().filter(|segment| segments.nominal_end(segment) > tail) {
-        if let Some(reason) = segment.length_error() {
+pub(crate) fn check_lengths(segments: &Segments, position: CheckpointPosition) -> Result<(), ScanError> {
+    for segment in segments.live() {
+        let end = segments.nominal_end(&segment).0.max(segment.base.0.saturating_add(position.segment_bytes));
+        if end > position.tail.0
+            && let Some(reason) = length_error(segments, &segment, position)
+        {
             return Err(ScanError::Corrupt { file: segment.path, offset: segment.length, reason });
         }
     }
     Ok(())
+}
+
+/// Returns an error message if `segment` has an impossible length, or is shorter than the checkpoint says.
+pub(crate) fn length_error(
+    segments: &Segments,
+    segment: &Segment,
+    position: CheckpointPosition,
+) -> Option<String> {
+    if let Some(reason) = segment.length_error() {
+        return Some(reason);
+    }
+    // The segments before the checkpoint may date from a smaller `max_file_length`.
+    let is_older = segments.containing(position.tail).is_some_and(|current| segment.base < current.base);
+    if is_older || segment.length >= position.segment_bytes {
+        return None;
+    }
+    Some(format!(
+        "segment was truncated to {} bytes: expected at least {}",
+        segment.length, position.segment_bytes
+    ))
 }
 
 /// A cursor over consecutive valid batches.

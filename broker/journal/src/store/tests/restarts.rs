@@ -486,3 +486,19 @@ fn load_error_for_a_corrupt_message_includes_the_file_and_offset() {
     assert!(location.starts_with("data/broker/journal/0000000000000000.journal, offset "), "{location}");
     assert_eq!(*store.load(2).unwrap(), *message(2, 300));
 }
+
+#[test]
+fn segment_cut_at_a_page_boundary_is_told_from_a_changed_segment_size() {
+    let open =
+        |files, max_file_length| TestStore::open(files, JournalOptions { max_file_length, ..options() });
+    let store = open(SimFileSystem::new(), 16_384).unwrap();
+    (1..=20).for_each(|id| store.ok(send(id)));
+    for max_file_length in [4_096, 16_384, 65_536] {
+        let intact = open(store.files.crash(CrashMode::OnlySynced), max_file_length).unwrap();
+        assert_eq!(stored_ids(&intact.store.recover()).len(), 20);
+        let files = store.files.crash(CrashMode::OnlySynced);
+        files.truncate(path("journal/0000000000000000.journal"), 4_096);
+        let error = open(files, max_file_length).map(drop).unwrap_err().to_string();
+        assert!(error.contains("truncated to 4096 bytes: expected at least 16384"), "{error}");
+    }
+}
