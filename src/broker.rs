@@ -26,4 +26,4 @@ pub use corriere_core::provider::RemotePeer;
 pub use corriere_journal::OpenError;
 #[cfg(feature = "openwire")]
 pub use corriere_net::BindError;
-pub use corriere_store::{DiskUsage, LifetimeStats, StoreError, StoredId, SubscriptionName};
+pub use corriere_store::{DiskUsage, LifetimeStats, ScrubStatus, StoreError, StoredId, SubscriptionName};

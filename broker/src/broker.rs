@@ -81,6 +81,7 @@ impl Broker {
     pub fn status(&self) -> BrokerStatus {
         let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
         (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
+        status.scrub = self.0.scrub_status();
         let mut probes = Vec::new();
         for chunk in self.destinations().chunks(DESTINATIONS_PER_QUERY) {
             let now = self.0.now();

@@ -18,6 +18,18 @@ groups:
         annotations:
           summary: "The store is full and persistent sends are blocked. Free disk space or raise broker.store.store_limit."
           runbook_url: docs/guide/runbook.md#corrierestorefull
+      - alert: CorriereStoreDamaged
+        expr: corriere_broker_store_damaged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The store of {{ $labels.instance }} is damaged. Do not restart the broker before you have saved its messages."
+          runbook_url: docs/guide/runbook.md#corrierestoredamaged
+      - alert: CorriereMessagesDamaged
+        expr: corriere_destination_damaged_messages > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} stored messages of {{ $labels.destination }} cannot be read on {{ $labels.instance }}."
+          runbook_url: docs/guide/runbook.md#corrieremessagesdamaged
       - alert: CorriereStoreFilling
         expr: corriere_broker_store_used_bytes / corriere_broker_store_limit_bytes >= 0.8
         for: 5m

@@ -129,3 +129,16 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="CorriereBacklogGrowing", destination="growing"}', value: 1 }
+  - name: scrubbing finds damage in one queue
+    interval: 1m
+    input_series:
+      - { series: 'corriere_broker_store_damaged{instance="a"}', values: 0 0 1 }
+      - { series: 'corriere_destination_damaged_messages{destination="orders"}', values: 0 0 2 }
+      - { series: 'corriere_destination_damaged_messages{destination="emails"}', values: 0 0 0 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 1m, exp_samples: [] }
+      - expr: count by (alertname, destination) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="CorriereStoreDamaged"}', value: 1 }
+          - { labels: '{alertname="CorriereMessagesDamaged", destination="orders"}', value: 1 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::{BranchState, BranchStatus, DestinationStatus, DurableSubscription};
+use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus, DurableSubscription};
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
 
@@ -131,6 +131,8 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     });
     text.add("destination_stalled", "Present while the destination is stalled for the given reason.", stalls);
 
+    add_scrubbing(&mut text, &status);
+
     let subscriptions = caller.subscriptions();
     let pending = subscriptions.iter().map(|it| (subscription_labels(it), it.counts.pending));
     text.add("subscription_pending_messages", "Messages in the durable subscription.", pending);
@@ -182,6 +184,21 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
     ] {
         text.add(name, help, [("", value)]);
     }
+}
+
+fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus) {
+    let Some(scrub) = &status.scrub else { return };
+    text.add(
+        "broker_store_damaged",
+        "Whether the journal is damaged.",
+        [("", scrub.damage.is_some().into())],
+    );
+    text.add("broker_store_scrubs_total", "Complete passes of the scrubber.", [("", scrub.passes)]);
+    let destinations = status.destinations.iter().filter(|it| !it.destination.is_temporary());
+    let damaged = destinations.map(|it| {
+        (destination_labels(it), scrub.damaged_messages.get(&it.destination).copied().unwrap_or(0))
+    });
+    text.add("destination_damaged_messages", "Stored messages that cannot be read.", damaged);
 }
 
 fn add_bridges(text: &mut Exposition, bridges: &[BridgeMetrics]) {

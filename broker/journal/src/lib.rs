@@ -23,6 +23,7 @@ mod replacement;
 #[doc(hidden)]
 pub mod replica;
 mod restore;
+mod scrubber;
 mod segments;
 mod status;
 mod store;

@@ -25,6 +25,8 @@ pub struct JournalOptions {
     pub ack_sync: bool,
     /// Maximum time between checkpoints. Default: 30 s.
     pub cleanup_interval: Duration,
+    /// Minimum pause between two passes of the scrubber, which verifies the live data. Default: 1 min.
+    pub scrub_interval: Duration,
     /// The number of bytes written to the journal that triggers a checkpoint. Default: 256 MiB.
     pub checkpoint_size: u64,
     /// Maximum disk space used by the store, in bytes. Includes journal segments, spare segments,
@@ -55,6 +57,7 @@ impl JournalOptions {
             sync_on_write: true,
             ack_sync: false,
             cleanup_interval: Duration::from_secs(30),
+            scrub_interval: Duration::from_secs(60),
             checkpoint_size: 256 << 20,
             store_limit: None,
             resident_messages: 32_768,

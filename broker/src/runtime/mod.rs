@@ -31,7 +31,7 @@ use corriere_core::time::Moment;
 use corriere_core::{Clock, Destination, Message};
 use corriere_store::{
     Backup, BackupError, CompletionHint, DiskUsage, LoadCallback, MessageStore, OpenedStore, ScanCallback,
-    ScanRange, StoreError, StoreEvent, StoredId,
+    ScanRange, ScrubStatus, StoreError, StoreEvent, StoredId,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
@@ -498,6 +498,10 @@ impl BrokerRuntime {
 
     pub(crate) fn store_usage(&self) -> Option<DiskUsage> {
         self.store.disk_usage()
+    }
+
+    pub(crate) fn scrub_status(&self) -> Option<ScrubStatus> {
+        self.store.scrub_status()
     }
 
     pub(crate) fn temp_usage(&self) -> Option<DiskUsage> {

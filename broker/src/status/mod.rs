@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
-use corriere_store::DiskUsage;
+use corriere_store::{DiskUsage, ScrubStatus};
 
 use self::stats::DestinationStats;
 
@@ -27,6 +27,8 @@ pub struct BrokerStatus {
     pub store_full: Option<String>,
     /// The disk space of the journal, or `None` if the messages are in memory or in a database.
     pub store: Option<DiskUsage>,
+    /// What the background verification of the journal has found, or `None` if there is no journal.
+    pub scrub: Option<ScrubStatus>,
     /// The disk space of the spilled messages, or `None` if the broker has no temporary storage.
     pub temp_storage: Option<DiskUsage>,
     /// The number of open connections.

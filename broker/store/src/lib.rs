@@ -14,6 +14,7 @@ mod memory;
 pub mod producers;
 mod recovered;
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::io;
 use std::ops::RangeInclusive;
@@ -89,6 +90,12 @@ pub trait MessageStore: Debug + Send + Sync {
         None
     }
 
+    /// Returns what the store's background verification has found, without doing I/O. A store that has no files of
+    /// its own need not implement it.
+    fn scrub_status(&self) -> Option<ScrubStatus> {
+        None
+    }
+
     /// Begins a backup that contains every completed batch. Writes continue while the backup is read.
     ///
     /// # Errors
@@ -142,6 +149,37 @@ impl DiskUsage {
     #[must_use]
     pub fn new(directory: PathBuf, used: u64, limit: Option<u64>) -> Self {
         Self { directory, used, limit }
+    }
+}
+
+/// The findings of scrubbing, which rereads a store's live data in the background.
+///
+/// A finding remains until a complete pass no longer makes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// The number of complete passes since the store was opened.
+    pub passes: u64,
+    /// The location and the nature of the first damage, or `None` if none was found.
+    pub damage: Option<String>,
+    /// The number of unreadable messages in each affected destination. Those of a durable subscription count for its
+    /// topic.
+    pub damaged_messages: BTreeMap<Destination, u64>,
+}
+
+impl ScrubStatus {
+    /// Describes the damage and the affected destinations in one line, or returns `None` if there is no damage.
+    #[must_use]
+    pub fn describe_damage(&self) -> Option<String> {
+        const MAX_LISTED_DESTINATIONS: usize = 20;
+        let mut parts = vec![self.damage.clone()?];
+        for (destination, count) in self.damaged_messages.iter().take(MAX_LISTED_DESTINATIONS) {
+            parts.push(format!("unreadable messages in {destination}: {count}"));
+        }
+        if self.damaged_messages.len() > MAX_LISTED_DESTINATIONS {
+            parts.push(format!("{} destinations are affected", self.damaged_messages.len()));
+        }
+        Some(parts.join("; "))
     }
 }
 

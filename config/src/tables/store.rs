@@ -54,6 +54,10 @@ pub struct StoreConfig {
     #[key(default = "30s", kind = Kind::DurationOrMilliseconds { min: 1 })]
     #[key(equivalent = "`cleanupInterval`, `checkpointInterval`")]
     pub cleanup_interval: Duration,
+    /// Minimum pause between two passes of the scrubber, which rereads the stored messages to find damage early. It
+    /// reads at most 8 MiB per second, and pauses for at least nine times as long as the last pass took.
+    #[key(default = "1m", positive)]
+    pub scrub_interval: Duration,
     /// Whether journal segments that are no longer needed are archived instead of reused. The broker never
     /// deletes archived segments.
     #[key(default = false, equivalent = "`archiveDataLogs`")]

@@ -22,6 +22,8 @@ const GAUGES: &[Metric<DestinationStatus>] = &[
 
 const OLDEST_AGE: &str = "corriere_destination_oldest_message_age_seconds";
 
+const DAMAGED: &str = "corriere_destination_damaged_messages";
+
 const COUNTERS: &[Metric<DestinationStats>] = &[
     ("corriere_destination_enqueued_total", "Messages added.", |stats| stats.enqueued + stats.moved_in),
     ("corriere_destination_acknowledged_total", "Messages acknowledged.", |stats| stats.acknowledged),
@@ -84,6 +86,18 @@ impl BrokerMetrics {
         for (labels, samples) in &groups {
             let oldest = samples.iter().filter_map(|(_, now)| now.oldest_message_age).max();
             gauge!(OLDEST_AGE, labels.clone()).set(oldest.unwrap_or_default().as_secs_f64());
+        }
+        if let Some(scrub) = &status.scrub {
+            gauge!(description: "Whether the journal is damaged.", "corriere_broker_store_damaged")
+                .set(u8::from(scrub.damage.is_some()));
+            counter!(description: "Complete passes of the scrubber.", "corriere_broker_store_scrubs_total")
+                .absolute(scrub.passes);
+            describe_gauge!(DAMAGED, "Stored messages that cannot be read.");
+            for (labels, samples) in &groups {
+                let counts =
+                    samples.iter().filter_map(|(_, now)| scrub.damaged_messages.get(&now.destination));
+                gauge!(DAMAGED, labels.clone()).set(counts.sum::<u64>() as f64);
+            }
         }
         for &(name, description, read) in COUNTERS {
             describe_counter!(name, description);

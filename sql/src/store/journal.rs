@@ -14,8 +14,8 @@ use corriere_core::{Destination, Message};
 use corriere_journal::{AttemptsFile, JournalOptions, JournalStore};
 use corriere_store::fs::Disk;
 use corriere_store::{
-    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, StoreError,
-    StoreOperation, StoredId, WriteBatch,
+    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, ScrubStatus,
+    StoreError, StoreOperation, StoredId, WriteBatch,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -54,6 +54,10 @@ impl Journal {
     /// Opens or creates the journal. Blocks the calling thread.
     pub(super) fn open(options: &JournalOptions) -> Result<Self> {
         Self::try_open(options).map_err(|source| error(&options.directory, source))
+    }
+
+    pub(super) fn scrub_status(&self) -> Option<ScrubStatus> {
+        self.store.scrub_status()
     }
 
     fn try_open(options: &JournalOptions) -> Result<Self, BoxError> {

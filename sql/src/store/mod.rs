@@ -26,7 +26,8 @@ use std::thread::{self, JoinHandle};
 
 use corriere_store::{
     AttemptLog, Backup, BackupError, Completion, DispatchLog, LoadCallback, MessageStore, OpenedStore,
-    Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+    Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation, StoreWatcher, StoredId,
+    WriteBatch,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -157,6 +158,10 @@ impl MessageStore for SqlStore {
         }
         state.scans.push_back((range, completion));
         self.pipeline.wake_reader.notify_one();
+    }
+
+    fn scrub_status(&self) -> Option<ScrubStatus> {
+        self.pipeline.journal.as_ref()?.scrub_status()
     }
 
     fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {

@@ -1,4 +1,4 @@
-//! An in-memory copy of the checkpoint file, for offline tools that must not modify the original.
+//! An in-memory copy of the checkpoint file, for readers that must not modify the original.
 
 use corriere_store::fs::{DataFile, OpenMode};
 use redb::backends::InMemoryBackend;
@@ -25,6 +25,19 @@ impl Scratch {
             file.read_exact_at(&mut page, offset)?;
             copy.write(offset, &page)?;
         }
+        Self::open(copy)
+    }
+
+    /// Verifies every page in the `contents` of a checkpoint file, and returns its position.
+    pub(crate) fn verify(contents: Vec<u8>) -> Result<CheckpointPosition, CheckpointError> {
+        let copy = InMemoryBackend::new();
+        copy.set_len(contents.len() as u64)?;
+        copy.write(0, &contents)?;
+        drop(contents);
+        Self::open(copy).map(|(_, _, position)| position)
+    }
+
+    fn open(copy: InMemoryBackend) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
         let database = open_database(copy, OpenMode::Existing)?;
         let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
         Ok((Self(database), snapshot, position))

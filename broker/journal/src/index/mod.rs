@@ -11,6 +11,7 @@ mod producers;
 pub(super) mod reader;
 mod relocation;
 mod salvage;
+mod scrubbing;
 pub(super) mod shared;
 mod size_estimate;
 #[cfg(test)]

@@ -84,7 +84,7 @@ pub(super) struct Pages {
 }
 
 impl Page {
-    fn has(&self, row: &PageRow) -> bool {
+    pub(super) fn has(&self, row: &PageRow) -> bool {
         self.slots[usize::from(row.slot / 64)] & (1 << (row.slot % 64)) != 0
     }
 
@@ -122,7 +122,7 @@ impl IndexPage {
 }
 
 impl PageRow {
-    fn reference(self, (queue, first): PageKey) -> Reference {
+    pub(super) fn reference(self, (queue, first): PageKey) -> Reference {
         let Self { lsn, length, size, priority, expiration, group, slot, .. } = self;
         let (sequence, state) = (first + u64::from(slot), DeliveryState::default());
         Reference { lsn, length, queue, sequence, group, size, priority, expiration, state, large: None }

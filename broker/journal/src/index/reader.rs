@@ -204,7 +204,7 @@ pub(crate) enum ReadError {
 }
 
 impl ReadError {
-    fn at(self, path: &Path, offset: u64) -> StoreError {
+    pub(crate) fn at(self, path: &Path, offset: u64) -> StoreError {
         let location = format!("{}, offset {offset}", path.display());
         match self {
             Self::Decode(error) => StoreError::Corrupt { location, reason: error.to_owned() },

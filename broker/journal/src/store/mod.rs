@@ -14,8 +14,8 @@ use std::time::Duration;
 use corriere_store::fs::{FileSystem, is_full, is_out_of_handles};
 use corriere_store::{
     Attempt, AttemptSlot, Backup, BackupError, Completion, DiskUsage, Durability, LoadCallback, MessageStore,
-    OpenedStore, Recovered, ScanCallback, ScanRange, StoreError, StoreOperation, StoreTransaction,
-    StoreWatcher, StoredId, WriteBatch,
+    OpenedStore, Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreOperation,
+    StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::Mutex;
 
@@ -32,6 +32,7 @@ use super::index::shared::{ReadRequest, SharedIndex};
 use super::maintenance::Maintenance;
 use super::options::JournalOptions;
 use super::recovery;
+use super::scrubber::Scrubber;
 use super::segments::Segments;
 use super::status::Status;
 use super::write::committer::{CommitContext, CommitResult, Committer, ReadyCompletion};
@@ -70,6 +71,7 @@ struct Core {
     write_queue: Arc<WriteQueue>,
     committer: Mutex<Committer>,
     maintenance: Maintenance,
+    scrubber: Scrubber,
     shared_index: Arc<SharedIndex>,
     checkpointer: Mutex<Checkpointer>,
     housekeeper: Arc<Housekeeper>,
@@ -184,6 +186,10 @@ impl MessageStore for JournalStore {
         Some(DiskUsage::new(options.directory.clone(), used, options.store_limit))
     }
 
+    fn scrub_status(&self) -> Option<ScrubStatus> {
+        Some(self.core.scrubber.status())
+    }
+
     fn report_reserve(&self) {
         self.core.reports_reserve.store(true, Ordering::Release);
         self.core.report_reserve();
@@ -240,6 +246,7 @@ impl Core {
         context.status.checkpointed.store(opened.writer.end().0, Ordering::Release);
         let core = Self {
             maintenance: Maintenance::new(&context),
+            scrubber: Scrubber::new(&options, Arc::clone(&opened.segments), Arc::clone(&opened.index)),
             checkpointer: Mutex::new(Checkpointer {
                 checkpoint: opened.checkpoint,
                 position: opened.position,

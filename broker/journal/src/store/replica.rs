@@ -38,6 +38,11 @@ impl JournalStore {
             + segments.large_files().iter().map(|(_, length)| length).sum::<u64>()
     }
 
+    /// Makes the scrubber finish a pass at full speed, because the caller suspects damage. Does not wait for it.
+    pub fn scrub_now(&self) {
+        self.core.scrubber.hurry();
+    }
+
     /// Begins a backup in which the messages `in_flight` count as delivered.
     ///
     /// # Errors

@@ -29,6 +29,7 @@ pub(super) struct Threads {
     acks: Handle,
     indexer: Handle,
     housekeeper: Handle,
+    scrubber: Handle,
 }
 
 #[derive(Debug)]
@@ -58,17 +59,22 @@ impl Threads {
                 core.shared_index.run(|| core.maintenance.page_out());
             })?,
             housekeeper: Handle::spawn("journal-keep", core, run_housekeeper)?,
+            scrubber: Handle::spawn("journal-scrub", core, |core| {
+                core.scrubber.run(&core.checkpointer, &core.status);
+            })?,
         })
     }
 
     /// Stops and joins all threads. The write queue must already be shut down.
     pub(super) fn shut_down(&self, core: &Core) {
+        core.scrubber.stop();
         self.writer.join();
         self.acks.join();
         core.shared_index.stop();
         self.indexer.join();
         core.housekeeper.stop();
         self.housekeeper.join();
+        self.scrubber.join();
     }
 }
 

@@ -37,6 +37,7 @@ impl Machine {
             has_store: self.pager.is_enabled(),
             store_full: self.admission.store_full_reason().map(str::to_owned),
             store: None,
+            scrub: None,
             temp_storage: None,
             connections: self.clients.connection_count(),
             destinations: Vec::new(),

@@ -3,12 +3,13 @@
 use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig, Location};
 
 /// The keys of `[broker.store]` that have no meaning for a SQL store without a journal.
-const JOURNAL_KEYS: [&str; 7] = [
+const JOURNAL_KEYS: [&str; 8] = [
     "max_file_length",
     "store_limit",
     "ack_sync",
     "checkpoint_size",
     "cleanup_interval",
+    "scrub_interval",
     "archive_data_logs",
     "directory_archive",
 ];

@@ -302,6 +302,7 @@ pub(crate) fn journal_options(table: &EmbeddedBrokerConfig, directory: &Path) ->
     options.sync_on_write = table.sync_on_write;
     options.ack_sync = store.ack_sync;
     options.cleanup_interval = store.cleanup_interval;
+    options.scrub_interval = store.scrub_interval;
     options.checkpoint_size = store.checkpoint_size;
     options.store_limit = store.store_limit.or(options.store_limit);
     if store.archive_data_logs {

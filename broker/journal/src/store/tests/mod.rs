@@ -12,6 +12,7 @@ mod invalid_entries;
 mod limit;
 mod maintenance;
 mod restarts;
+mod scrubbing;
 mod threads;
 mod transactions;
 
