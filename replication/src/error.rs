@@ -13,10 +13,11 @@ pub enum Error {
     /// The options are invalid, or do not match the data directory.
     #[error("{0}")]
     Options(String),
-    /// The node's data is corrupt or incomplete.
+    /// The node's data is corrupt or incomplete, and no leader is available to replace it.
     #[error(
-        "the data in {} is corrupt or incomplete: {reason}; if the other members have a leader, move the directory \
-         away and restart this member, which then copies their data",
+        "the data in {} is corrupt or incomplete: {reason}; the other members have no leader; start them and \
+         restart this member, which then copies their data; if they cannot form a majority, run `corriere cluster \
+         promote` on an intact member, or on the output of `corriere store repair`",
         directory.display()
     )]
     Damaged {

@@ -42,6 +42,6 @@ pub use node::Node;
 #[doc(hidden)]
 pub use options::LinkFaults;
 pub use options::{Member, Options, Tls};
-pub use status::{ClusterStatus, Condition, MemberStatus, Role};
+pub use status::{ClusterStatus, Condition, Integrity, MemberStatus, Role};
 pub use storage::promote;
 pub use store::ReplicatedStore;

@@ -26,6 +26,20 @@ pub struct ClusterStatus {
     pub pending: u64,
     /// The members, sorted by name. The list is empty until the reporting member has joined.
     pub members: Vec<MemberStatus>,
+    /// The state of the reporting member's own files.
+    pub integrity: Integrity,
+}
+
+/// The state of a member's own files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Integrity {
+    /// A running hash of the applied entries. It is the same on members that have applied the same entries.
+    pub hash: u64,
+    /// The damage that the member has found and has not repaired yet, with the affected destinations if they are known.
+    pub damage: Option<String>,
+    /// The number of `damaged-N` directories that repairs have left in the member's directory. They may hold confirmed
+    /// messages, so only an operator deletes them.
+    pub set_aside: u64,
 }
 
 impl ClusterStatus {
@@ -44,7 +58,7 @@ impl ClusterStatus {
             Condition::NoLeader
         } else if !self.members.iter().any(|member| member.name == name && member.is_caught_up) {
             Condition::CatchingUp
-        } else if !self.members.iter().all(|member| member.is_caught_up) {
+        } else if !self.members.iter().all(|member| member.is_caught_up && !member.is_damaged) {
             Condition::Degraded
         } else {
             Condition::Complete
@@ -61,7 +75,7 @@ pub enum Condition {
     NoLeader,
     /// The member has a leader, but lacks entries or does not vote yet.
     CatchingUp,
-    /// The member has caught up, but another one has not.
+    /// The member has caught up, but another one has not, or some member is damaged.
     Degraded,
     /// All members have caught up. If there are at least three, the cluster continues without any one of them.
     Complete,
@@ -82,6 +96,11 @@ pub struct MemberStatus {
     pub is_caught_up: bool,
     /// The number of log entries that the member lacks, if it is known.
     pub lag: Option<u64>,
+    /// Whether the member has reported [damage](Integrity::damage). Only the leader knows it of the others.
+    pub is_damaged: bool,
+    /// The number of directories that the member has [set aside](Integrity::set_aside). Only the leader knows it of
+    /// the others.
+    pub set_aside: u64,
 }
 
 /// The role of a member.
@@ -159,7 +178,16 @@ impl View {
             let is_up = self.is_up(id);
             let has_entries = id == metrics.id || matched >= expected_entries.max(1);
             let is_caught_up = is_leader && is_up && has_entries && role != Role::Learner;
-            members.push(MemberStatus { name, address, role, is_up, is_caught_up, lag });
+            members.push(MemberStatus {
+                name,
+                address,
+                role,
+                is_up,
+                is_caught_up,
+                lag,
+                is_damaged: false,
+                set_aside: 0,
+            });
         }
         // While a member replaces its lost directory, Raft knows it twice. The node that responds speaks for both.
         members.sort_by_key(|member| (member.name.clone(), member.role, !member.is_up, member.lag));
@@ -174,6 +202,7 @@ impl View {
             applied,
             pending,
             members,
+            integrity: Integrity::default(),
         }
     }
 }

@@ -9,8 +9,8 @@ use corriere_journal::replica::encode_operations;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::{
     Backup, BackupError, Completion, DiskUsage, EnqueueReason, LoadCallback, MessageStore, OpenedStore,
-    Recovered, ScanCallback, ScanRange, StoreError, StoreEvent, StoreOperation, StoreTransaction,
-    StoreWatcher, StoredId, WriteBatch,
+    Recovered, ScanCallback, ScanRange, ScrubStatus, StoreError, StoreEvent, StoreOperation,
+    StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -217,7 +217,7 @@ impl Session {
         self.submitted.notify_one();
     }
 
-    /// Stops the node if a read found corrupt data, so that a member with good data takes over.
+    /// Ends the node's run if a read found corrupt data, so that a member with good data takes over.
     fn check_read<T>(&self, result: &Result<T, StoreError>) {
         if let Err(error @ StoreError::Corrupt { .. }) = result {
             self.failure.set(Error::from_store(&self.directory, error));
@@ -245,7 +245,7 @@ impl State {
         }
         // The log's cache counts the length, not the capacity.
         operations.shrink_to_fit();
-        Proposal { operations: operations.into(), registers }
+        Proposal { operations: operations.into(), registers, takeover: None }
     }
 }
 
@@ -332,6 +332,10 @@ impl MessageStore for ReplicatedStore {
     fn disk_usage(&self) -> Option<DiskUsage> {
         let Session { journal, directory, store_limit, .. } = &*self.0;
         Some(DiskUsage::new(directory.clone(), journal.used_bytes(), *store_limit))
+    }
+
+    fn scrub_status(&self) -> Option<ScrubStatus> {
+        self.0.journal.scrub_status()
     }
 
     fn report_reserve(&self) {

@@ -33,6 +33,9 @@ pub(crate) struct Proposal {
     pub(crate) operations: Bytes,
     /// The new values of [registers](crate::storage::registers).
     pub(crate) registers: Vec<(u64, u64)>,
+    /// A random number in a leader's first proposal. A member that has forgotten its vote can lead twice in one term.
+    #[serde(default)]
+    pub(crate) takeover: Option<u64>,
 }
 
 /// The identity of a cluster.

@@ -18,7 +18,7 @@ pub(crate) use self::frames::{Connection, Frame, HELLO_BYTES, IDLE_TIMEOUT, MAX_
 pub(crate) use self::handshakes::Handshakes;
 pub(crate) use self::peer::Peers;
 pub(crate) use self::progress::{Progress, patience, time_for};
-use crate::storage::Chunk;
+use crate::storage::{Chunk, Fingerprint, History};
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};
 use crate::{ClusterStatus, Member};
 
@@ -44,7 +44,8 @@ pub(crate) enum Request {
     Report,
     /// Only the leader accepts it. The reply is `()`.
     Change(Change),
-    Raft(RaftRequest),
+    /// It is rejected if the fingerprint contradicts what the receiver has applied.
+    Raft(RaftRequest, Fingerprint),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -54,6 +55,8 @@ pub(crate) enum Change {
         name: String,
         id: NodeId,
     },
+    /// Asks whether the named member may set its files aside now, and join again without data.
+    Repair(String),
     Add(Member),
     Remove(String),
     /// Transfers leadership to the named member, or to the most up-to-date one.
@@ -94,6 +97,7 @@ pub(crate) struct Report {
     pub(crate) ids: Vec<NodeId>,
     /// The node's copy of the [registers](crate::storage::registers) of the members.
     pub(crate) acknowledged: BTreeMap<u64, u64>,
+    pub(crate) history: History,
     /// The leader, if the node has heard from it recently.
     pub(crate) leader: Option<Member>,
     pub(crate) status: ClusterStatus,

@@ -23,7 +23,7 @@ use super::{
     Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Request, Warnings, time_for,
 };
 use crate::Member;
-use crate::storage::{Machine, SnapshotData, offload, registers};
+use crate::storage::{Machine, SnapshotData, Storage, offload, registers};
 use crate::types::{Lineage, LogId, NodeId, Types, Vote, entry_bytes};
 
 /// The time that a member gets for the fixed work of one step of a snapshot.
@@ -34,7 +34,7 @@ const MAX_GROWTH_BYTES: u64 = 1 << 30;
 /// Creates a [`Peer`] for each member.
 #[derive(Clone)]
 pub(crate) struct Peers {
-    pub(crate) machine: Machine,
+    pub(crate) storage: Storage,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Arc<Mutex<Lineage>>,
     /// The time that a member gets to answer a small request, or to receive one piece of a large one.
@@ -94,7 +94,8 @@ impl Peer {
             }
         };
         dialer.simulate(&self.member).await?;
-        let frame = offload(bytes, move || Frame::new(&Request::Raft(request))).await?;
+        let request = Request::Raft(request, self.peers.storage.fingerprint());
+        let frame = offload(bytes, move || Frame::new(&request)).await?;
         connection.patience = patience;
         connection.write_frame(frame, |offset| progress.advance(self.id, self.copied_bytes + offset)).await?;
         connection.patience += time_for(bytes);
@@ -147,7 +148,7 @@ impl Peer {
 
     /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks them too.
     async fn ask_for_vote(&mut self, request: RaftRequest) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let acknowledged = self.peers.machine.summary().acknowledged;
+        let acknowledged = self.peers.storage.machine.summary().acknowledged;
         let expected = acknowledged.get(&registers::of_member(self.id)).copied().unwrap_or(0);
         let response: VoteResponse<Types> = self.rpc(request, 0).await?;
         if response.last_log_id.next_index() < expected {
@@ -202,7 +203,7 @@ impl Peer {
             }
             Installation::Corrupt(reason) => {
                 // If the original is corrupt too, this node must give way to one that has good data.
-                machine.verify().await;
+                machine.journal().scrub_now();
                 Err(io::Error::other(reason))
             }
         }
@@ -298,7 +299,6 @@ mod tests {
 
     use super::*;
     use crate::error::Failure;
-    use crate::storage::Storage;
 
     #[test]
     fn snapshot_is_abandoned_only_if_it_is_overdue_and_the_leader_needs_the_space() {

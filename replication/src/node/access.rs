@@ -76,7 +76,9 @@ impl Credentials {
         let mut certified = stored_members(running);
         certified.retain(|it| self.is_valid_for(&it.address));
         match change {
-            Change::Join { name, .. } if !certified.iter().any(|it| it.name == *name) => {
+            Change::Join { name, .. } | Change::Repair(name)
+                if !certified.iter().any(|it| it.name == *name) =>
+            {
                 Err(not_a_member(name))
             }
             _ if certified.is_empty() => Err(NOT_AN_OPERATOR.to_owned()),
@@ -116,13 +118,14 @@ mod tests {
         journal.max_file_length = 64 << 10;
         let node = Node::start(Arc::new(SimFileSystem::new()), journal, options).unwrap();
         let _store = node.lead().await.unwrap();
-        let running = node.context.running.get().unwrap();
+        let context = node.context();
+        let running = context.running.get().unwrap();
         for (host, name, is_allowed) in
             [("mq1.example", "a", true), ("mq2.example", "a", false), ("mq1.example", "b", false)]
         {
             let generated = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
             let credentials = Credentials::Certificate(generated.cert.der().to_vec());
-            let greeted = credentials.check_member(&node.context, running, name).await;
+            let greeted = credentials.check_member(&context, running, name).await;
             let joined = credentials.check_change(running, &Change::Join { name: name.to_owned(), id: 1 });
             assert_eq!((greeted.is_ok(), joined.is_ok()), (is_allowed, is_allowed), "{host} as {name}");
         }

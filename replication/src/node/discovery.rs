@@ -30,7 +30,7 @@ pub(super) async fn find_cluster(
         let reports = poll(context, members).await;
         let cluster = follow_new_founder(storage, &reports).await?.unwrap_or(cluster);
         check_cluster(&context.journal.directory, &cluster, id_if_empty(storage), &reports)?;
-        check_entries(storage, &reports).await?;
+        check_entries(context, storage, &reports).await?;
         return Ok((cluster, false));
     }
     tracing::info!("member `{}` has no cluster yet; looking for the other members", state.name);
@@ -134,7 +134,7 @@ pub(super) async fn watch_peers(
         }
         let cluster = running.cluster();
         check_cluster(&context.journal.directory, &cluster, id_if_empty(&running.storage), &reports)?;
-        check_entries(&running.storage, &reports).await?;
+        check_entries(context, &running.storage, &reports).await?;
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
@@ -194,12 +194,30 @@ fn check_cluster(
     }
 }
 
-/// Fails if another member knows that this node once had more entries than it has now.
-async fn check_entries(storage: &Storage, reports: &[(Member, Report)]) -> Result<(), Error> {
+/// Fails if the leader contradicts what this node has applied, or if another member knows that this node once had more
+/// entries than it has now.
+async fn check_entries(
+    context: &Context,
+    storage: &Storage,
+    reports: &[(Member, Report)],
+) -> Result<(), Error> {
     let (state, count) = (storage.log.state(), storage.entry_count().await.map_err(Error::io)?);
-    for (member, report) in reports {
+    let history = storage.machine.summary().history;
+    for (member, report) in reports.iter().filter(|(_, report)| report.cluster == state.cluster) {
+        if history.contradicts(&report.history) {
+            // Only a majority can say which of the two is right.
+            if report.status.is_leader {
+                let reason = format!("it has applied entries that the leader `{}` contradicts", member.name);
+                return Err(Error::damaged(&context.journal.directory, reason));
+            }
+            context.warnings.log(
+                &format!("member `{}` has applied other entries than this member", member.name),
+                &"neither votes for the other; start all members, or choose one with `corriere cluster promote`",
+            );
+            continue;
+        }
         let acknowledged = report.acknowledged.get(&registers::of_member(state.id)).copied().unwrap_or(0);
-        if report.cluster == state.cluster && count < acknowledged {
+        if count < acknowledged {
             let reason = format!(
                 "it has {count} log entries, but had {acknowledged} according to member `{}`, so it may have been \
                  restored from a backup",
@@ -212,7 +230,7 @@ async fn check_entries(storage: &Storage, reports: &[(Member, Report)]) -> Resul
 }
 
 /// Returns the reports of the other `members` that answer under their name.
-async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
+pub(super) async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
     let others = members.iter().filter(|member| member.name != context.options.name);
     let reports = others.map(|member| async move {
         let problem = match context.dialer.ask::<Report>(member, &Request::Report, REPORT_TIMEOUT).await {
@@ -232,6 +250,7 @@ async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
 mod tests {
     use super::*;
     use crate::status::{MemberStatus, Role};
+    use crate::storage::History;
 
     #[test]
     fn member_without_data_is_no_stranger_to_a_new_founder_that_has_counted_it_in() {
@@ -245,6 +264,7 @@ mod tests {
             is_running: true,
             ids: vec![10, 11],
             acknowledged: BTreeMap::new(),
+            history: History::default(),
             leader: Some(founder.clone()),
             status: ClusterStatus::default(),
         };
@@ -268,6 +288,8 @@ mod tests {
                 is_up: true,
                 is_caught_up: false,
                 lag: None,
+                is_damaged: false,
+                set_aside: 0,
             };
             ClusterStatus { members: vec![member], ..ClusterStatus::default() }
         };

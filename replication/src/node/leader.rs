@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{Context, Running, StoreRequest, TICK};
 use crate::storage::{blocking, registers};
 use crate::store::Session;
-use crate::types::{LeaderId, Proposal};
+use crate::types::{LeaderId, Proposal, random_id};
 use crate::{Error, ReplicatedStore};
 
 /// How often a nearly full store looks for files to reclaim.
@@ -26,7 +26,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn serve(
     context: &Context,
     running: &Running,
-    mut requests: mpsc::UnboundedReceiver<StoreRequest>,
+    requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
 ) -> Result<Infallible, Error> {
     while let Some(mut request) = requests.recv().await {
         let (leader, session) = tokio::select! {
@@ -88,14 +88,16 @@ async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Resu
         return Ok(None);
     }
     // Once this entry is applied, so is every entry of an earlier broker that will ever be.
-    if !propose(running, leader, Proposal::default()).await {
+    if !propose(running, leader, Proposal { takeover: Some(random_id()), ..Proposal::default() }).await {
         return Ok(None);
     }
     let (machine, mut encoded) = (&running.storage.machine, Vec::new());
     let (operations, registers) = machine.recovery().await?;
     encode_operations(&mut encoded, &operations, context.journal.max_file_length).map_err(Error::io)?;
     let is_needed = !encoded.is_empty() || !registers.is_empty();
-    if is_needed && !propose(running, leader, Proposal { operations: encoded.into(), registers }).await {
+    if is_needed
+        && !propose(running, leader, Proposal { operations: encoded.into(), registers, takeover: None }).await
+    {
         return Ok(None);
     }
     let recovered = machine.recovered().await?;

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::time::Instant;
 
 use openraft::{ChangeMembers, LogIdOptionExt};
 use tokio::time::{sleep, timeout};
@@ -21,8 +22,14 @@ const CHANGE_TIMEOUTS: u32 = 10;
 
 type Members = ChangeMembers<NodeId, Member>;
 
+/// The permission for a voter to set its files aside. It covers the time until the member has joined as a learner.
+pub(super) struct RepairPermit {
+    voter: NodeId,
+    granted: Instant,
+}
+
 pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
-    let _turn = running.changing.lock().await;
+    let mut last_repair = running.changing.lock().await;
     let view = running.view();
     if !view.has_majority() {
         return Err("this member is not the leader".to_owned());
@@ -37,6 +44,7 @@ pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
             tracing::info!("member `{name}` has joined as a learner");
             Ok(())
         }
+        Change::Repair(name) => permit_repair(running, &view, &name, &mut last_repair),
         Change::Add(member) => {
             if let Some((_, used)) =
                 membership.nodes().find(|(_, it)| it.name == member.name || it.address == member.address)
@@ -59,6 +67,29 @@ pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
         }
         Change::Transfer(name) => transfer(running, name.as_deref()).await,
     }
+}
+
+/// Lets the member `name` give up its data, if the cluster can do without it and is rebuilding no other member.
+fn permit_repair(running: &Running, view: &View, name: &str, last: &mut Option<RepairPermit>) -> Reply<()> {
+    let (membership, (_, voters, _)) = (&view.metrics.membership_config, find(view, name)?);
+    if running.storage.damage().is_some() {
+        return Err("the leader's data is damaged too".to_owned());
+    }
+    for (&id, other) in membership.nodes().filter(|(_, it)| it.name != name) {
+        let has_permit = last.as_ref().is_some_and(|it| {
+            it.voter == id && it.granted.elapsed() < CHANGE_TIMEOUTS * running.election_timeout
+        });
+        if has_permit || (view.is_up(id) && !view.is_voter(id)) {
+            return Err(format!("member `{}` must catch up first", other.name));
+        }
+    }
+    let remaining =
+        membership.voter_ids().filter(|id| !voters.contains(id) && view.is_up(*id) && view.matched(*id) > 0);
+    if 2 * remaining.count() <= membership.voter_ids().count() {
+        return Err(format!("without member `{name}`, the members that respond are not a majority"));
+    }
+    *last = voters.first().map(|&voter| RepairPermit { voter, granted: Instant::now() });
+    Ok(())
 }
 
 /// Returns the member `name`, which must not be the leader, with the ids of its voters and of its learners.

@@ -6,6 +6,7 @@ mod follower;
 mod health;
 mod leader;
 mod membership;
+mod repair;
 mod retention;
 mod service;
 mod succession;
@@ -22,7 +23,7 @@ use corriere_store::fs::FileSystem;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::error::{Error, Failure};
 use crate::network::{Dialer, Peers, Report, Warnings};
@@ -43,23 +44,42 @@ type StoreRequest = oneshot::Sender<ReplicatedStore>;
 /// The owner must keep calling [`Node::lead`], because the cluster may elect any member. Dropping the node stops it
 /// without handing over leadership, and blocks until its files are closed. See the [crate] for an example.
 pub struct Node {
-    context: Arc<Context>,
+    /// The context of the current run. A repair starts a new run.
+    context: Arc<Mutex<Arc<Context>>>,
     requests: mpsc::UnboundedSender<StoreRequest>,
     /// Set when the thread has closed the files.
     finished: Failure,
     thread: Option<JoinHandle<()>>,
 }
 
-/// What the tasks of a node share.
+/// The owner's requests, which outlast a run. Clones share them.
+#[derive(Clone, Default)]
+struct Signals {
+    /// Asks the node to hand over leadership and stop.
+    stop: watch::Sender<bool>,
+    /// Setting it stops the node at once.
+    abort: Failure,
+}
+
+/// How a run begins.
+enum Start {
+    First(service::Service),
+    /// The previous run has found damage. The port stays closed meanwhile, so that the others elect a leader at once.
+    Repair {
+        reason: String,
+    },
+}
+
+/// What the tasks of a node share during one run, which lasts as long as its files are open.
 struct Context {
     options: Options,
     journal: JournalOptions,
     dialer: Dialer,
     warnings: Arc<Warnings>,
-    /// Setting it stops the node.
+    /// Setting it ends the run.
     failure: Failure,
-    /// Asks the node to hand over leadership and stop.
-    stop: Notify,
+    signals: Signals,
+    findings: Mutex<repair::Findings>,
     /// The storage and whether it held a broker's data, once it has been verified.
     storage: OnceLock<(Storage, bool)>,
     /// Set once the node belongs to a cluster.
@@ -76,15 +96,15 @@ struct Running {
     /// It changes only if the founder is lost before this node has received its data.
     cluster: Arc<Mutex<Lineage>>,
     election_timeout: Duration,
-    /// Held during a change of the membership.
-    changing: tokio::sync::Mutex<()>,
+    /// Held during a change of the membership. It remembers the last repair that this node has permitted.
+    changing: tokio::sync::Mutex<Option<membership::RepairPermit>>,
     acknowledged: Mutex<follower::Acknowledged>,
     health: Mutex<health::Health>,
 }
 
 impl Node {
     /// Binds the replication address and starts the node. In the background, the node verifies its data, and then
-    /// founds or joins the cluster.
+    /// founds or joins the cluster. If its data is damaged, now or later, it copies the leader's.
     ///
     /// `journal.store_limit` blocks new messages while this node leads, but does not limit the log.
     ///
@@ -103,44 +123,18 @@ impl Node {
             return Err(Error::Options(OpenError::LimitTooSmall { limit, minimum }.to_string()));
         }
         let service = service::Service::bind(&options)?;
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io)?;
-        let dialer = Dialer {
-            name: options.name.clone(),
-            tls: options.tls.clone(),
-            faults: options.link_faults.clone(),
-        };
-        let context = Arc::new(Context {
-            options,
-            journal,
-            dialer,
-            warnings: Arc::default(),
-            failure: Failure::default(),
-            stop: Notify::new(),
-            storage: OnceLock::new(),
-            running: OnceLock::new(),
-            last_contact: Mutex::default(),
-            leader_disconnected: Notify::new(),
-        });
-        let ((requests, receiver), finished) = (mpsc::unbounded_channel(), Failure::default());
+        let context = Arc::new(Mutex::new(Context::new(options, journal, Signals::default())));
+        let ((requests, mut receiver), finished) = (mpsc::unbounded_channel(), Failure::default());
         let shared = (Arc::clone(&context), finished.clone());
         let thread = thread::Builder::new().name("replication".to_owned()).spawn(move || {
-            let (context, finished) = shared;
-            let run = || runtime.block_on(Box::pin(context.run_until_stopped(files, service, receiver)));
-            let error = corriere_core::panic::catch_panic_sync(run)
-                .unwrap_or_else(|panic| Error::Io(format!("replication panicked (this is a bug): {panic}")));
-            drop(runtime);
-            let closed = match context.storage.get() {
-                // A broker with data can only found a cluster, so no other member relies on its id yet.
-                Some((storage, true)) if storage.log.state().cluster.is_none() => {
-                    storage.close_and_remove_log()
-                }
-                Some((storage, _)) => storage.close(),
-                None => Ok(()),
-            };
-            finished.set(if error == Error::Stopped { closed.err().unwrap_or(error) } else { error });
+            let (current, finished) = shared;
+            finished.set(run_and_repair(&current, &files, service, &mut receiver));
         });
         Ok(Self { context, requests, finished, thread: Some(thread.map_err(Error::io)?) })
+    }
+
+    fn context(&self) -> Arc<Context> {
+        Arc::clone(&self.context.lock())
     }
 
     /// Waits until this node leads and its previous store has ended, and returns a store for a broker. The open
@@ -149,18 +143,25 @@ impl Node {
     /// # Errors
     /// Returns the error that stopped the node.
     pub async fn lead(&self) -> Result<ReplicatedStore, Error> {
-        let (request, store) = oneshot::channel();
-        _ = self.requests.send(request);
-        match store.await {
-            Ok(store) => Ok(store),
-            Err(_) => Err(self.finished.wait().await),
+        loop {
+            let (request, store) = oneshot::channel();
+            if self.requests.send(request).is_err() {
+                return Err(self.finished.wait().await);
+            }
+            tokio::select! {
+                // A run that ends drops the request, but a repair may follow.
+                result = store => if let Ok(store) = result {
+                    return Ok(store);
+                },
+                error = self.finished.wait() => return Err(error),
+            }
         }
     }
 
     /// Returns this node's view of the cluster.
     #[must_use]
     pub fn status(&self) -> ClusterStatus {
-        self.context.status()
+        self.context().status()
     }
 
     /// Hands leadership to the most up-to-date follower, and stops the node. Stop the broker first. The node stops
@@ -169,7 +170,7 @@ impl Node {
     /// # Errors
     /// Returns the error that stopped the node earlier, or that prevented it from closing its files.
     pub async fn stop(&self) -> Result<(), Error> {
-        self.context.stop.notify_one();
+        self.context().signals.stop.send_replace(true);
         match self.finished.wait().await {
             Error::Stopped => Ok(()),
             error => Err(error),
@@ -179,7 +180,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.context.failure.set(Error::Stopped);
+        self.context().signals.abort.set(Error::Stopped);
         if let Some(thread) = self.thread.take() {
             // The thread catches its panics.
             _ = thread.join();
@@ -189,19 +190,86 @@ impl Drop for Node {
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("name", &self.context.options.name).finish_non_exhaustive()
+        f.debug_struct("Node").field("name", &self.context().options.name).finish_non_exhaustive()
+    }
+}
+
+/// Runs the node, and runs it again whenever it finds damage. Returns the error that stopped it.
+fn run_and_repair(
+    current: &Mutex<Arc<Context>>,
+    files: &Arc<dyn FileSystem>,
+    service: service::Service,
+    requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
+) -> Error {
+    let mut start = Start::First(service);
+    loop {
+        let context = Arc::clone(&current.lock());
+        let is_repair = matches!(start, Start::Repair { .. });
+        let error = context.run_and_close(Arc::clone(files), start, requests);
+        let has_repair_failed = is_repair && context.storage.get().is_none();
+        match error {
+            Error::Damaged { reason, .. } if !has_repair_failed => start = Start::Repair { reason },
+            error => return error,
+        }
+        *current.lock() =
+            Context::new(context.options.clone(), context.journal.clone(), context.signals.clone());
     }
 }
 
 impl Context {
+    fn new(options: Options, journal: JournalOptions, signals: Signals) -> Arc<Self> {
+        let dialer = Dialer {
+            name: options.name.clone(),
+            tls: options.tls.clone(),
+            faults: options.link_faults.clone(),
+        };
+        Arc::new(Self {
+            options,
+            journal,
+            dialer,
+            warnings: Arc::default(),
+            failure: Failure::default(),
+            signals,
+            findings: Mutex::default(),
+            storage: OnceLock::new(),
+            running: OnceLock::new(),
+            last_contact: Mutex::default(),
+            leader_disconnected: Notify::new(),
+        })
+    }
+
+    /// Blocks until the run has ended, with all of its tasks, and the files are closed.
+    fn run_and_close(
+        self: &Arc<Self>,
+        files: Arc<dyn FileSystem>,
+        start: Start,
+        requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
+    ) -> Error {
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => return Error::io(error),
+        };
+        let run = || runtime.block_on(Box::pin(self.run_until_stopped(files, start, requests)));
+        let error = corriere_core::panic::catch_panic_sync(run)
+            .unwrap_or_else(|panic| Error::Io(format!("replication panicked (this is a bug): {panic}")));
+        drop(runtime);
+        let closed = match self.storage.get() {
+            // A broker with data can only found a cluster, so no other member relies on its id yet.
+            Some((storage, true)) if storage.log.state().cluster.is_none() => storage.close_and_remove_log(),
+            Some((storage, _)) => storage.close(),
+            None => Ok(()),
+        };
+        if error == Error::Stopped { closed.err().unwrap_or(error) } else { error }
+    }
+
     async fn run_until_stopped(
         self: &Arc<Self>,
         files: Arc<dyn FileSystem>,
-        service: service::Service,
-        requests: mpsc::UnboundedReceiver<StoreRequest>,
+        start: Start,
+        requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
     ) -> Error {
         let stopped = async {
-            self.stop.notified().await;
+            _ = self.signals.stop.subscribe().wait_for(|is_set| *is_set).await;
             if let Some(running) = self.running.get() {
                 running.raft.runtime_config().elect(false);
                 if running.view().has_majority()
@@ -215,17 +283,26 @@ impl Context {
             // Raft's errors are vaguer than the failures that cause them.
             biased;
             error = self.failure.wait() => error,
+            error = self.signals.abort.wait() => error,
             () = stopped => Error::Stopped,
-            Err(error) = self.run(files, service, requests) => error,
+            never = repair::count_set_aside(self, Arc::clone(&files)) => match never {},
+            Err(error) = Box::pin(self.run(files, start, requests)) => error,
         }
     }
 
     async fn run(
         self: &Arc<Self>,
         files: Arc<dyn FileSystem>,
-        service: service::Service,
-        requests: mpsc::UnboundedReceiver<StoreRequest>,
+        start: Start,
+        requests: &mut mpsc::UnboundedReceiver<StoreRequest>,
     ) -> Result<Infallible, Error> {
+        let service = match start {
+            Start::First(service) => service,
+            Start::Repair { reason } => {
+                Box::pin(repair::set_files_aside(self, Arc::clone(&files), reason)).await?;
+                service::Service::bind(&self.options)?
+            }
+        };
         let storage = Storage::open(files, self.journal.clone(), &self.failure).await?;
         let contents = storage.machine.recovered().await?;
         let has_data = !contents.queues.is_empty()
@@ -243,7 +320,7 @@ impl Context {
         let is_silent = Arc::new(AtomicBool::new(false));
         let progress = Arc::default();
         let peers = Peers {
-            machine: machine.clone(),
+            storage: storage.clone(),
             dialer,
             cluster: Arc::clone(&cluster),
             timeout: 5 * election_timeout,
@@ -272,15 +349,19 @@ impl Context {
             result = discovery::watch_peers(self, running, is_founder) => result,
             result = succession::watch_leader(self, running) => result,
             result = membership::promote_learners(self, running) => result,
+            result = Box::pin(repair::watch_scrubbing(self, running)) => result,
+            never = Box::pin(repair::collect_findings(self, running)) => match never {},
             result = retention::purge_log(running, self.options.retained_log_bytes) => result,
         }
     }
 
     fn status(&self) -> ClusterStatus {
-        match self.running.get() {
+        let mut status = match self.running.get() {
             Some(running) => health::status(self, running),
             None => ClusterStatus { node: self.options.name.clone(), ..ClusterStatus::default() },
-        }
+        };
+        repair::add_findings(self, &mut status);
+        status
     }
 
     /// Returns whether this node leads with a majority, or has heard from a leader recently.
@@ -300,6 +381,7 @@ impl Context {
             is_running: view.is_some(),
             ids: Vec::new(),
             acknowledged: storage.machine.summary().acknowledged,
+            history: storage.machine.summary().history,
             leader: None,
             status: self.status(),
         };

@@ -29,6 +29,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a snapshot waits for more data. No other snapshot can be received meanwhile.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
+const CONTRADICTED: &str = "it has applied entries that contradict the log of this member";
+const SNAPSHOT_FAILED: &str = "cannot store a snapshot of the leader's messages";
 const NOT_RUNNING: &str = "the member has not joined a cluster yet";
 
 pub(super) struct Service {
@@ -187,7 +189,11 @@ impl Caller {
                 };
                 self.reply(result).await
             }
-            (Request::Raft(request), Some(running)) if self.is_member => {
+            (Request::Raft(request, fingerprint), Some(running)) if self.is_member => {
+                // Raft would acknowledge entries that differ from the applied ones, or vote for their owner.
+                if running.storage.is_contradicted_by(&fingerprint) {
+                    return self.reply(Err::<(), _>(CONTRADICTED)).await;
+                }
                 self.answer_raft(context, running, request).await
             }
             _ => self.reply(Err::<(), _>(NOT_RUNNING)).await,
@@ -218,11 +224,19 @@ impl Caller {
             }
             RaftRequest::SnapshotChunk(chunk) => {
                 let written = self.write_chunk(running, chunk).await;
+                if let Err(error) = &written {
+                    let problem = format!("{}: {error}", context.journal.directory.display());
+                    context.warnings.log(SNAPSHOT_FAILED, &problem);
+                }
                 self.reply(written).await
             }
             RaftRequest::InstallSnapshot(vote, meta) => {
                 let snapshot = self.snapshot.take();
-                self.reply(install(running, vote, meta, snapshot).await).await
+                let installed = install(running, vote, meta, snapshot).await;
+                if let Err(problem) | Ok(Installation::Corrupt(problem)) = &installed {
+                    context.warnings.log(SNAPSHOT_FAILED, problem);
+                }
+                self.reply(installed).await
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
 use super::journal::{self, LARGE_BYTES, offload};
-use crate::Error;
+use crate::error::{Error, Failure};
 use crate::types::{Entry, Lineage, LogId, Membership, NodeId, Types, Vote, decode, encode, entry_bytes};
 
 /// The size of the newest entries that stay in memory, in bytes.
@@ -56,6 +56,9 @@ pub(crate) struct Log(Arc<Shared>);
 
 struct Shared {
     journal: JournalStore,
+    /// The node's directory, for errors.
+    directory: PathBuf,
+    failure: Failure,
     queue: Arc<[Addressee]>,
     contents: Mutex<Contents>,
     /// The highest id that the journal has fsynced.
@@ -84,7 +87,11 @@ struct Slot {
 
 impl Log {
     /// Reads and verifies the whole log. `directory` is the node's directory, for errors.
-    pub(super) async fn recover(journal: JournalStore, directory: &Path) -> Result<Self, Error> {
+    pub(super) async fn recover(
+        journal: JournalStore,
+        directory: &Path,
+        failure: Failure,
+    ) -> Result<Self, Error> {
         let recovered = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
         let mut contents = Contents { last_id: recovered.last_id, ..Contents::default() };
         let (mut slots, mut unreadable) = (Vec::new(), None);
@@ -104,7 +111,14 @@ impl Log {
         contents.slots = slots.into();
         let queue = [Addressee::queue(Destination::queue("log").map_err(Error::io)?)].into();
         let durable = Arc::new(AtomicU64::new(contents.last_id.0));
-        Ok(Self(Arc::new(Shared { journal, queue, contents: Mutex::new(contents), durable })))
+        Ok(Self(Arc::new(Shared {
+            journal,
+            directory: directory.to_owned(),
+            failure,
+            queue,
+            contents: Mutex::new(contents),
+            durable,
+        })))
     }
 
     pub(crate) fn state(&self) -> NodeState {
@@ -143,6 +157,28 @@ impl Log {
             total > bytes
         });
         beyond.map(|slot| slot.log_id.index + 1)
+    }
+
+    /// Returns the id of the last entry, even if it has been purged.
+    pub(super) fn last(&self) -> Option<LogId> {
+        let contents = self.0.contents.lock();
+        contents.slots.back().map(|slot| slot.log_id).or(contents.state.purged)
+    }
+
+    /// Returns the last entry of each leader among the entries from `index` on.
+    pub(super) fn last_of_each_leader(&self, index: u64) -> Vec<LogId> {
+        let (contents, mut ids) = (self.0.contents.lock(), Vec::new());
+        let mut position = contents.position(index);
+        while let Some(first) = contents.slots.get(position) {
+            position = contents.slots.partition_point(|slot| slot.log_id.leader_id <= first.log_id.leader_id);
+            ids.push(contents.slots[position - 1].log_id);
+        }
+        ids
+    }
+
+    /// Returns the damage that scrubbing has found.
+    pub(super) fn damage(&self) -> Option<String> {
+        self.0.journal.scrub_status()?.damage
     }
 
     pub(super) fn close(&self) -> Result<(), StoreError> {
@@ -216,6 +252,10 @@ impl Log {
                 Err(StoreError::NotFound { .. }) if failed_ids.as_ref() != Some(&ids) => {
                     failed_ids = Some(ids);
                     continue;
+                }
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    self.0.failure.set(Error::from_store(&self.0.directory, &error));
+                    return Err(io::Error::other(error));
                 }
                 messages => messages.map_err(io::Error::other)?,
             };
@@ -403,11 +443,18 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        let mut contents = self.0.contents.lock();
-        let positions = 0..contents.position(log_id.index + 1);
-        let obsolete = contents.remove(positions);
-        contents.state.purged = Some(log_id);
+        let (written, is_empty) = {
+            let mut contents = self.0.contents.lock();
+            let positions = 0..contents.position(log_id.index + 1);
+            let obsolete = contents.remove(positions);
+            contents.state.purged = Some(log_id);
+            (self.write_state(&mut contents, obsolete)?, contents.slots.is_empty())
+        };
+        // After a snapshot, only this batch says where the log ends. Without it, the log would look truncated.
+        if is_empty {
+            return written.await;
+        }
         // Waiting would delay the next append. If the batch fails, so does the journal, which stops the node.
-        self.write_state(&mut contents, obsolete).map(drop)
+        Ok(())
     }
 }

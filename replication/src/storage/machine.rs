@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::fs::FileSystem;
-use corriere_store::{MessageStore, Recovered, StoreError, StoreOperation};
+use corriere_store::{MessageStore, Recovered, StoreOperation};
 use futures_util::{Stream, TryStreamExt};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::journal::{self, blocking, offload};
 use super::registers;
 use super::snapshot::{self, Incoming, Outgoing};
-use super::state::{APPLIED, Header, State, Summary, set_integer};
+use super::state::{Header, State, Summary};
 use crate::error::{Error, Failure};
 use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, Types, entry_bytes};
 
@@ -128,8 +128,11 @@ impl Machine {
         let membership = StoredMembership::new(Some(log_id), membership);
         state.header = Header { cluster: Some(cluster), leader: Some(log_id.leader_id), membership };
         state.index = log_id.index;
+        state.history.push(log_id, cluster);
+        let mut operations = vec![state.header_operation()?];
+        state.mark(&mut operations)?;
+        operations.extend(state.position_operations());
         *self.0.summary.lock() = state.summary();
-        let operations = vec![state.header_operation()?, set_integer(APPLIED, state.index)];
         journal::write(&self.journal(), operations).await?;
         self.checkpoint().await
     }
@@ -149,17 +152,6 @@ impl Machine {
         let turn = turn.map_err(|_| io::Error::other("another snapshot is being received"))?;
         let (files, options) = (Arc::clone(&self.0.files), self.0.options.clone());
         blocking(move || Incoming::new(files, options, turn)).await
-    }
-
-    /// Reads every message again, and stops the node if one is corrupt.
-    pub(crate) async fn verify(&self) {
-        let (journal, directory) = (self.journal(), &self.0.options.directory);
-        let Ok(contents) = self.recovered().await else { return };
-        if let Err(error @ StoreError::Corrupt { .. }) =
-            journal::read_all(&journal, &contents, |_, _| {}).await
-        {
-            self.0.failure.set(Error::from_store(directory, &error));
-        }
     }
 
     async fn checkpoint(&self) -> io::Result<()> {
@@ -199,8 +191,8 @@ impl RaftStateMachine<Types> for Machine {
                 for entry in batch {
                     state.apply(entry, &mut operations)?;
                 }
-                // With this operation in it, the batch is neither staged nor allowed to overtake.
-                operations.push(set_integer(APPLIED, state.index));
+                // With these operations in it, the batch is neither staged nor allowed to overtake.
+                operations.extend(state.position_operations());
                 io::Result::Ok((state, journal::write(&journal, operations)))
             });
             let (state, written) = submitted.await?;

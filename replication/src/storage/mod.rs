@@ -3,6 +3,8 @@
 //! The directory is an ordinary journal, which holds the messages and is not fsynced for each entry. The Raft log
 //! is a second journal in `replication/log`.
 
+pub(crate) mod damaged;
+mod history;
 mod journal;
 mod log;
 mod machine;
@@ -25,6 +27,7 @@ use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
 
+pub(crate) use self::history::{Fingerprint, History};
 pub(crate) use self::journal::{blocking, offload};
 pub(crate) use self::log::Log;
 use self::log::NodeState;
@@ -52,6 +55,7 @@ impl Storage {
     ) -> Result<Self, Error> {
         let storage = Self::open_journals(files, options, failure).await?;
         storage.check().await?;
+        storage.check_log_length()?;
         Ok(storage)
     }
 
@@ -73,9 +77,10 @@ impl Storage {
             {
                 return Err(Error::Io(format!("{} is in use by another process", directory.display())));
             }
+            damaged::resume(&*files, &directory)?;
             journal::open(&files, log_options, &directory, &failure)
         });
-        let log = Log::recover(log.await?, &directory).await?;
+        let log = Log::recover(log.await?, &directory, failure.clone()).await?;
         let storage = Self { log, machine: Machine::open(files, options, failure.clone()).await? };
         storage.finish_founding().await.map_err(Error::io)?;
         Ok(storage)
@@ -94,6 +99,44 @@ impl Storage {
             ));
         }
         Ok(())
+    }
+
+    /// Fails if the message store proves that the log has lost entries.
+    ///
+    /// An applied entry is no proof, because it may be applied before this node has fsynced it. But the entries also
+    /// record what this node has acknowledged, which it does only after an fsync.
+    fn check_log_length(&self) -> Result<(), Error> {
+        let (register, count) = (registers::of_member(self.log.state().id), self.log.last().next_index());
+        let acknowledged = self.machine.summary().acknowledged.get(&register).copied().unwrap_or(0);
+        if count < acknowledged {
+            let reason = format!(
+                "the replication log ends after {count} entries, but this member had fsynced {acknowledged}"
+            );
+            return Err(Error::damaged(&self.machine.options().directory, reason));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        let summary = self.machine.summary();
+        Fingerprint {
+            unapplied: self.log.last_of_each_leader(summary.applied.next_index()),
+            history: summary.history,
+        }
+    }
+
+    /// Returns whether another member contradicts an entry that this node has applied.
+    pub(crate) fn is_contradicted_by(&self, other: &Fingerprint) -> bool {
+        let summary = self.machine.summary();
+        let Some(applied) = summary.applied else { return false };
+        let last = self.log.last().map_or(applied, |last| last.max(applied));
+        summary.history.contradicts(&other.history) || other.would_overwrite(applied, last)
+    }
+
+    /// Describes the damage that scrubbing has found in either journal.
+    pub(crate) fn damage(&self) -> Option<String> {
+        let in_messages = self.machine.journal().scrub_status().and_then(|it| it.describe_damage());
+        in_messages.or_else(|| self.log.damage())
     }
 
     /// Returns the number of entries that this node has, in its log or applied.

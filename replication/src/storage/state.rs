@@ -12,19 +12,25 @@ use corriere_store::{Recovered, StoreError, StoreOperation, SubscriptionName};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
+use super::history::{self, History};
 use super::{journal, registers};
 use crate::error::Error;
 use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership};
 
-/// The placeholder whose selector is the [`Header`] and whose integer is the index of the last applied entry. The
-/// other placeholders are named after their register.
-pub(super) const APPLIED: &str = "applied";
+/// The placeholder whose selector is the [`Header`] and whose integer is the index of the last applied entry.
+const APPLIED: &str = "applied";
+/// The placeholder whose integer is the hash of the applied entries.
+const HASH: &str = "hash";
+/// Followed by an index, the name of the placeholder for a mark of the [`History`]. The remaining placeholders are
+/// named after their register.
+const MARK_PREFIX: &str = "mark-";
 
 #[derive(Default)]
 pub(super) struct State {
     pub(super) header: Header,
     pub(super) index: u64,
     pub(super) registers: BTreeMap<u64, u64>,
+    pub(super) history: History,
 }
 
 /// A copy of a part of the state, which can be read while the journal is busy.
@@ -34,6 +40,8 @@ pub(crate) struct Summary {
     pub(super) cluster: Option<u64>,
     /// The [registers] of the members.
     pub(crate) acknowledged: BTreeMap<u64, u64>,
+    pub(super) applied: Option<LogId>,
+    pub(crate) history: History,
 }
 
 /// The part of the state that rarely changes.
@@ -55,22 +63,32 @@ impl State {
     }
 
     pub(super) fn read(contents: &Recovered) -> io::Result<Self> {
-        let mut state = Self::default();
+        let (mut state, mut hash) = (Self::default(), None);
         for record in contents.subscriptions.iter().filter(|it| it.subscription.is_replica_record()) {
             let (name, integer) = (&*record.subscription.name, record.offline_since.map_or(0, |it| it.0));
             if name == APPLIED {
                 state.header = serde_json::from_str(record.selector.as_deref().unwrap_or_default())?;
                 state.index = integer;
+            } else if name == HASH {
+                hash = Some(integer);
+            } else if let Some(index) = name.strip_prefix(MARK_PREFIX) {
+                state.history.marks.insert(index.parse().map_err(io::Error::other)?, integer);
             } else {
                 state.registers.insert(name.parse().map_err(io::Error::other)?, integer);
             }
         }
+        if let Some(hash) = hash {
+            state.history.recent.insert(state.index, hash);
+        }
         Ok(state)
     }
 
+    fn applied(&self) -> Option<LogId> {
+        self.header.leader.map(|leader| LogId::new(leader, self.index))
+    }
+
     pub(super) fn meta(&self) -> SnapshotMeta {
-        let last_log_id = self.header.leader.map(|leader| LogId::new(leader, self.index));
-        SnapshotMeta { last_log_id, last_membership: self.header.membership.clone() }
+        SnapshotMeta { last_log_id: self.applied(), last_membership: self.header.membership.clone() }
     }
 
     pub(super) fn summary(&self) -> Summary {
@@ -78,6 +96,8 @@ impl State {
         Summary {
             cluster: self.header.cluster,
             acknowledged: members.map(|(number, value)| (*number, *value)).collect(),
+            applied: self.applied(),
+            history: self.history.clone(),
         }
     }
 
@@ -85,7 +105,26 @@ impl State {
         create_placeholder(APPLIED, Some(serde_json::to_string(&self.header)?.into()))
     }
 
-    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its index.
+    /// Returns the operations that end each batch. They store the index and the hash of the last applied entry.
+    pub(super) fn position_operations(&self) -> [StoreOperation; 2] {
+        [set_integer(HASH, self.history.hash()), set_integer(APPLIED, self.index)]
+    }
+
+    /// Marks the last applied entry in the history, and adds the operations that store the mark.
+    pub(super) fn mark(&mut self, operations: &mut Vec<StoreOperation>) -> io::Result<()> {
+        if self.history.marks.is_empty() {
+            operations.push(create_placeholder(HASH, None)?);
+        }
+        if let Some(dropped) = self.history.mark() {
+            let name = SubscriptionName::for_replica_record(&format!("{MARK_PREFIX}{dropped}"));
+            operations.push(StoreOperation::RemoveSubscription(name));
+        }
+        let name = format!("{MARK_PREFIX}{}", self.index);
+        operations.extend([create_placeholder(&name, None)?, set_integer(&name, self.history.hash())]);
+        Ok(())
+    }
+
+    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its position.
     pub(super) fn apply(
         &mut self,
         entry: crate::types::Entry,
@@ -94,6 +133,10 @@ impl State {
         let mut header_changed =
             self.header.leader.replace(entry.log_id.leader_id) != Some(entry.log_id.leader_id);
         self.index = entry.log_id.index;
+        self.history.push(entry.log_id, history::digest(&entry));
+        if header_changed || matches!(&entry.payload, EntryPayload::Normal(it) if it.takeover.is_some()) {
+            self.mark(operations)?;
+        }
         match entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => {
@@ -141,7 +184,7 @@ fn create_placeholder(name: &str, text: Option<Arc<str>>) -> io::Result<StoreOpe
     })
 }
 
-pub(super) fn set_integer(name: &str, value: u64) -> StoreOperation {
+fn set_integer(name: &str, value: u64) -> StoreOperation {
     let subscription = SubscriptionName::for_replica_record(name);
     StoreOperation::SubscriptionOffline { subscription, since: Some(Timestamp(value)) }
 }

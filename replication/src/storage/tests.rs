@@ -34,7 +34,7 @@ async fn founded(files: &SimFileSystem) -> Storage {
 fn entry(index: u64, operation: StoreOperation) -> Entry {
     let mut operations = Vec::new();
     encode_operations(&mut operations, &[operation], options().max_file_length).unwrap();
-    let payload = EntryPayload::Normal(Proposal { operations: operations.into(), registers: Vec::new() });
+    let payload = EntryPayload::Normal(Proposal { operations: operations.into(), ..Proposal::default() });
     Entry { log_id: LogId::new(LeaderId { term: 2, node_id: 0 }, index), payload }
 }
 
@@ -207,4 +207,60 @@ async fn corrupt_or_missing_files_prevent_startup() {
         lost.for_each(|path| files.remove_now(path));
         assert_damaged(&files, &format!("missing {directories:?}")).await;
     }
+}
+
+#[tokio::test]
+async fn log_may_lack_applied_entries_but_not_acknowledged_ones() {
+    for (acknowledged, is_damaged) in [(2, false), (3, true)] {
+        let files = SimFileSystem::new();
+        let mut storage = founded(&files).await;
+        storage.log.blocking_append([send(1, None)]).await.unwrap();
+        let registers = vec![(registers::of_member(storage.log.state().id), acknowledged)];
+        let payload = EntryPayload::Normal(Proposal { registers, ..Proposal::default() });
+        apply(&storage, [send(1, None), send(2, None), Entry { payload, ..send(3, None) }]).await;
+        match open(&files.crash(CrashMode::Process)).await {
+            Ok(_) => assert!(!is_damaged),
+            Err(error) => assert!(is_damaged && error.to_string().contains("had fsynced 3"), "{error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn history_survives_a_restart() {
+    let files = SimFileSystem::new();
+    let storage = founded(&files).await;
+    let blank = |term| Entry {
+        log_id: LogId::new(LeaderId { term, node_id: 0 }, term),
+        payload: EntryPayload::Blank,
+    };
+    apply(&storage, (1..=50).map(blank)).await;
+    let before = storage.machine.summary().history;
+    let after = open(&files.crash(CrashMode::Process)).await.unwrap().machine.summary().history;
+    assert_eq!((after.hash(), after.marks), (before.hash(), before.marks));
+}
+
+#[tokio::test]
+async fn power_failure_while_files_are_set_aside_moves_all_or_none() {
+    let original = SimFileSystem::new();
+    let storage = founded(&original).await;
+    apply(&storage, (1..=10).map(|id| send(id, None))).await;
+    storage.close().unwrap();
+    for crash_after in (0..200).step_by(2) {
+        let files = original.crash(CrashMode::Process);
+        files.crash_at(files.operations() + crash_after, crash_after);
+        let is_finished = damaged::set_aside(&files, &options().directory, "test").is_ok();
+        let files = files.crash(CrashMode::PowerCut { seed: crash_after });
+        let mut kept = open(&files).await.unwrap();
+        if is_finished || !kept.has_cluster_data() {
+            assert_eq!((message_count(&kept).await, kept.log.state().id), (0, 0), "crash {crash_after}");
+            let mut moved = options();
+            moved.directory.push("damaged-1");
+            kept = Storage::open(Arc::new(files), moved, &Failure::default()).await.unwrap();
+        }
+        assert_eq!(message_count(&kept).await, 10, "crash {crash_after}");
+        if is_finished {
+            return;
+        }
+    }
+    panic!("the files were never set aside");
 }
