@@ -149,3 +149,16 @@ groups:
         annotations:
           summary: "Member {{ $labels.member }} is {{ $value }} entries behind the leader."
           runbook_url: docs/guide/runbook.md#corrierememberlagging
+      - alert: CorriereMemberDamaged
+        expr: corriere_cluster_member_damaged == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Member {{ $labels.member }} has damaged files, and cannot repair itself yet."
+          runbook_url: docs/guide/runbook.md#corrierememberdamaged
+      - alert: CorriereFilesSetAside
+        expr: corriere_cluster_member_set_aside_directories > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.member }} has set damaged files aside. They may hold confirmed messages that the cluster lacks."
+          runbook_url: docs/guide/runbook.md#corrierefilessetaside

@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use corriere::Application;
 use corriere::config::Document;
 use corriere_admin::model::MemberInfo;
-use corriere_container::application::Cluster;
+use corriere_container::application::{Cluster, MemberError};
 use corriere_container::config::ReplicationConfig;
 use corriere_container::observability::{MemberState, ObservedMember};
 use corriere_journal::JournalOptions;
@@ -99,6 +99,8 @@ impl ObservedMember for Member {
             term: status.term,
             applied: status.applied,
             pending: status.pending,
+            is_damaged: status.integrity.damage.is_some(),
+            set_aside: status.integrity.set_aside,
         }
     }
 }
@@ -113,17 +115,17 @@ impl Cluster for Member {
         &self,
         settings: &ReplicationConfig,
         journal: JournalOptions,
-    ) -> Result<Arc<dyn MessageStore>, String> {
+    ) -> Result<Arc<dyn MessageStore>, MemberError> {
         let node = match self.node.get() {
             Some(node) => node,
             None => {
                 let started =
                     options(settings).and_then(|options| Node::start(Arc::new(Disk), journal, options));
-                let node = started.map_err(|error| error.to_string())?;
+                let node = started.map_err(classify)?;
                 self.node.get_or_init(|| node)
             }
         };
-        let store = Arc::new(node.lead().await.map_err(|error| error.to_string())?);
+        let store = Arc::new(node.lead().await.map_err(classify)?);
         *self.store() = Some(Arc::clone(&store));
         Ok(store)
     }
@@ -138,9 +140,18 @@ impl Cluster for Member {
             info.is_up = it.is_up;
             info.is_caught_up = it.is_caught_up;
             info.lag = it.lag;
+            info.is_damaged = it.is_damaged;
+            info.set_aside = it.set_aside;
             info
         };
         members.into_iter().map(describe).collect()
+    }
+}
+
+fn classify(error: Error) -> MemberError {
+    match error {
+        Error::Options(reason) => MemberError::Settings(reason),
+        other => MemberError::Failed(Box::new(other)),
     }
 }
 

@@ -142,3 +142,16 @@ tests:
         exp_samples:
           - { labels: '{alertname="CorriereStoreDamaged"}', value: 1 }
           - { labels: '{alertname="CorriereMessagesDamaged", destination="orders"}', value: 1 }
+  - name: one member repairs itself, and one stays damaged
+    interval: 1m
+    input_series:
+      - { series: 'corriere_cluster_member_damaged{member="a"}', values: 1 0 0 }
+      - { series: 'corriere_cluster_member_set_aside_directories{member="a"}', values: 0 1 1 }
+      - { series: 'corriere_cluster_member_damaged{member="b"}', values: 1 1 1 }
+      - { series: 'corriere_cluster_member_set_aside_directories{member="b"}', values: 0 0 0 }
+    promql_expr_test:
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="CorriereFilesSetAside", member="a"}', value: 1 }
+          - { labels: '{alertname="CorriereMemberDamaged", member="b"}', value: 1 }

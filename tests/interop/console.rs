@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use corriere::prelude::*;
 use corriere_admin::model::MemberInfo;
-use corriere_container::application::Cluster;
+use corriere_container::application::{Cluster, MemberError};
 use corriere_container::config::ReplicationConfig;
 use corriere_container::observability::{MemberState, ObservedMember};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
@@ -137,7 +137,7 @@ impl Cluster for FakeCluster {
         &self,
         _: &ReplicationConfig,
         journal: JournalOptions,
-    ) -> Result<Arc<dyn MessageStore>, String> {
+    ) -> Result<Arc<dyn MessageStore>, MemberError> {
         Ok(Arc::new(JournalStore::open(Arc::new(Disk), journal).unwrap()))
     }
 

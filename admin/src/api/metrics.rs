@@ -225,6 +225,10 @@ fn add_members(text: &mut Exposition, members: &[MemberInfo]) {
     text.add("cluster_member_caught_up", "Whether the member votes and has the recent entries.", caught_up);
     let lag = members.iter().filter_map(|it| Some((labels(it), it.lag?)));
     text.add("cluster_member_lag_entries", "Entries of the replicated log that the member lacks.", lag);
+    let damaged = members.iter().map(|it| (labels(it), it.is_damaged.into()));
+    text.add("cluster_member_damaged", "Whether the member has damaged files that it still uses.", damaged);
+    let set_aside = members.iter().map(|it| (labels(it), it.set_aside));
+    text.add("cluster_member_set_aside_directories", "Directories left by the member's repairs.", set_aside);
 }
 
 #[derive(Default)]

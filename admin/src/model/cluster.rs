@@ -19,4 +19,8 @@ pub struct MemberInfo {
     pub is_caught_up: bool,
     /// The number of log entries that the member lacks, or null if it has not reported any entry.
     pub lag: Option<u64>,
+    /// Whether the member has found damage in its files, and has not repaired it yet.
+    pub is_damaged: bool,
+    /// The number of directories with damaged files that the member has set aside. They may hold confirmed messages.
+    pub set_aside: u64,
 }

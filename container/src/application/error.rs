@@ -70,6 +70,10 @@ pub enum Error {
     #[cfg(feature = "embedded")]
     #[error("the embedded broker failed: {0}")]
     BrokerFailed(#[source] ProviderError),
+    /// The standalone broker's member of a replicated cluster has stopped, for example because its disk is full.
+    #[cfg(feature = "embedded")]
+    #[error("this member of the cluster has stopped: {0}")]
+    MemberFailed(Box<dyn StdError + Send + Sync>),
     /// The embedded broker could not bind a listen address.
     #[cfg(all(feature = "embedded", feature = "openwire"))]
     #[error("{location}{}", describe_bind_error(location, error))]

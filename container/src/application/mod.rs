@@ -15,7 +15,7 @@ mod standby;
 
 #[cfg(feature = "embedded")]
 #[doc(hidden)]
-pub use embedded::Cluster;
+pub use embedded::{Cluster, MemberError};
 #[cfg(feature = "testing")]
 pub(crate) use embedded::{journal_options, settings as broker_settings};
 pub use error::Error;

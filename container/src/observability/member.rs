@@ -27,6 +27,10 @@ pub struct MemberState {
     pub applied: u64,
     /// The number of entries in the member's log that it has not applied yet.
     pub pending: u64,
+    /// Whether the member has found damage in its files, and has not repaired it yet.
+    pub is_damaged: bool,
+    /// The number of directories with damaged files that the member has set aside.
+    pub set_aside: u64,
 }
 
 impl MemberState {
@@ -62,6 +66,8 @@ impl MemberState {
             ("corriere_member_term", "The Raft term, which grows with each election.", self.term),
             ("corriere_member_applied_entries", "Log entries that this member has applied.", self.applied),
             ("corriere_member_pending_entries", "Log entries that it has yet to apply.", self.pending),
+            ("corriere_member_damaged", "Whether this member's files are damaged.", self.is_damaged.into()),
+            ("corriere_member_set_aside_directories", "Directories left by its repairs.", self.set_aside),
         ] {
             metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(value as f64);

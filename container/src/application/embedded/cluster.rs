@@ -25,11 +25,20 @@ pub trait Cluster: ObservedMember {
         &self,
         settings: &ReplicationConfig,
         journal: JournalOptions,
-    ) -> Result<Arc<dyn MessageStore>, String>;
+    ) -> Result<Arc<dyn MessageStore>, MemberError>;
 
     /// Describes the members, for the admin API.
     #[cfg(feature = "admin")]
     fn members(&self) -> Vec<corriere_admin::model::MemberInfo>;
+}
+
+/// The reason why a member cannot run.
+#[derive(Debug)]
+pub enum MemberError {
+    /// `[broker.replication]` is invalid, or does not match the data directory.
+    Settings(String),
+    /// Any other cause, such as a full disk or damaged data.
+    Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
 pub(super) fn check(
@@ -81,6 +90,10 @@ pub(super) async fn open(
     standby: &Standby,
 ) -> Result<Arc<dyn MessageStore>, Error> {
     standby.health.set_standby("this member of the cluster is not the leader");
-    let store = cluster.lead(&settings.value, journal).await;
-    Ok(store.map_err(|reason| ConfigError::Invalid { location: settings.location.clone(), reason })?)
+    cluster.lead(&settings.value, journal).await.map_err(|error| match error {
+        MemberError::Settings(reason) => {
+            ConfigError::Invalid { location: settings.location.clone(), reason }.into()
+        }
+        MemberError::Failed(error) => Error::MemberFailed(error),
+    })
 }

@@ -36,7 +36,7 @@ use corriere_store::fs::Disk;
 use corriere_store::{MemoryStore, MessageStore};
 
 use self::acceptors::Acceptors;
-pub use self::cluster::Cluster;
+pub use self::cluster::{Cluster, MemberError};
 use super::Error;
 use super::standby::Standby;
 use crate::config::{
