@@ -17,7 +17,8 @@ use corriere_store::{
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::history::Violation;
+use crate::file_faults::Directory;
+use crate::history::{Id, Violation};
 use crate::random::Random;
 use crate::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
 
@@ -33,6 +34,8 @@ pub(crate) struct Cluster {
     pub(crate) confirms_early: bool,
     /// The clock of the next brokers.
     pub(crate) clock: Clock,
+    /// What the names of the next brokers end with.
+    broker_suffix: &'static str,
 }
 
 pub(crate) struct Machine {
@@ -107,7 +110,15 @@ impl Cluster {
         let mut journal = JournalOptions::new(DIRECTORY);
         (journal.max_file_length, journal.resident_messages) = (64 << 10, 64);
         journal.cleanup_interval = Duration::from_secs(1);
-        Self { machines, network, options, journal, confirms_early: false, clock: Clock::system() }
+        Self {
+            machines,
+            network,
+            options,
+            journal,
+            confirms_early: false,
+            clock: Clock::system(),
+            broker_suffix: "",
+        }
     }
 
     /// Starts the members that are not running.
@@ -127,7 +138,7 @@ impl Cluster {
         let (stop, stopped) = oneshot::channel();
         let task = RUNTIME.spawn(serve(
             Arc::clone(&node),
-            machine.member.name.clone(),
+            machine.member.name.clone() + self.broker_suffix,
             self.confirms_early,
             self.clock.clone(),
             stopped,
@@ -172,6 +183,24 @@ impl Cluster {
         self.machines[index].files = SimFileSystem::new();
     }
 
+    pub(crate) fn directory(&self, index: usize) -> Directory {
+        Directory { files: Arc::new(self.machines[index].files.clone()), root: DIRECTORY.into() }
+    }
+
+    /// Starts two members where `clients` do not find them, sends some messages, and kills both. Returns the first
+    /// message.
+    pub(crate) fn send_at_risk(&mut self, clients: &mut Clients, pair: [usize; 2]) -> Id {
+        self.broker_suffix = "-hidden";
+        pair.into_iter().for_each(|index| self.start(index));
+        let first = clients.send_at_risk(&self.broker_urls());
+        wait_until("both have applied the messages", || {
+            self.status(pair[0]).applied == self.status(pair[1]).applied
+        });
+        pair.into_iter().for_each(|index| self.crash(index, CrashMode::Process));
+        self.broker_suffix = "";
+        first
+    }
+
     pub(crate) fn has_failed(&self, index: usize) -> bool {
         self.machines[index].process.as_ref().is_some_and(|process| process.task.is_finished())
     }
@@ -203,7 +232,10 @@ impl Cluster {
     }
 
     pub(crate) fn broker_urls(&self) -> Vec<String> {
-        self.machines.iter().map(|machine| format!("vm://{}", machine.member.name)).collect()
+        self.machines
+            .iter()
+            .map(|machine| format!("vm://{}{}", machine.member.name, self.broker_suffix))
+            .collect()
     }
 
     pub(crate) fn operator(&self) -> ClusterClient {

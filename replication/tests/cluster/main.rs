@@ -6,6 +6,7 @@
 #[allow(unreachable_pub, reason = "the file is shared with the other integration tests")]
 mod certificates;
 mod cluster;
+mod file_faults;
 mod health;
 mod history;
 #[path = "../../../tests/src/random.rs"]
@@ -16,6 +17,7 @@ mod history;
     reason = "the file is shared with the other integration tests"
 )]
 mod random;
+mod repairs;
 mod scenarios;
 mod simulation;
 mod uplinks;

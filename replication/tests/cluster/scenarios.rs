@@ -199,10 +199,8 @@ fn member_restored_from_a_backup_is_refused_and_elects_nobody() {
     std::thread::sleep(3 * cluster.options.election_timeout);
     assert!(!cluster.status(1).is_leader);
     cluster.network.heal();
-    let error = cluster.failure(0);
-    assert!(matches!(error, Error::Damaged { .. }), "{error}");
+    wait_until("the member is refused", || cluster.status(0).integrity.damage.is_some());
 
-    cluster.wipe(0);
     cluster.start_all();
     assert_eq!(cluster.check(clients), []);
 }

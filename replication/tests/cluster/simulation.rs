@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use corriere_replication::Error;
+use corriere_replication::ClusterStatus;
 use corriere_store::fs::CrashMode;
 
-use crate::cluster::{Cluster, DIRECTORY};
+use crate::cluster::Cluster;
+use crate::file_faults::{self, Directory, FileFault, Testbed};
 use crate::history::{Id, Violation};
 use crate::random::{Random, env_u64};
-use crate::workload::{Clients, RUNTIME, body, wait_until};
+use crate::workload::{Clients, RUNTIME, wait_until};
 
 const SENDS_PER_STEP: usize = 20;
 
@@ -27,13 +28,13 @@ enum Fault {
     LossyNetwork,
     DeletedDirectory,
     InterruptedSnapshot,
-    CorruptFile,
+    Files(FileFault),
     FullDisk,
     Restart,
     RemoveAndAdd,
 }
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 19] = [
     Fault::Kill,
     Fault::PowerFailure,
     Fault::PowerFailureEverywhere,
@@ -44,7 +45,12 @@ const FAULTS: [Fault; 14] = [
     Fault::LossyNetwork,
     Fault::DeletedDirectory,
     Fault::InterruptedSnapshot,
-    Fault::CorruptFile,
+    Fault::Files(FileFault::CorruptMessage),
+    Fault::Files(FileFault::BitRot),
+    Fault::Files(FileFault::RandomDamage),
+    Fault::Files(FileFault::TruncatedLog),
+    Fault::Files(FileFault::KnownRollback),
+    Fault::Files(FileFault::UnnoticedRollback),
     Fault::FullDisk,
     Fault::Restart,
     Fault::RemoveAndAdd,
@@ -72,6 +78,12 @@ impl Simulation {
         let remaining = self.random.between(5, SENDS_PER_STEP as u64 - 1) as usize;
         wait_until("the clients are sending", || self.clients.outstanding() <= remaining);
         self.clients.allow(SENDS_PER_STEP);
+    }
+
+    /// Returns how often the members have set files aside on their present disks.
+    fn repairs(&self) -> usize {
+        let paths = self.cluster.machines.iter().flat_map(|machine| machine.files.paths());
+        paths.filter(|path| path.ends_with("reason.txt")).count()
     }
 
     fn power_failure(&mut self, index: usize) {
@@ -123,15 +135,9 @@ impl Simulation {
                 self.serve();
                 self.power_failure(victim);
             }
-            Fault::CorruptFile => {
-                self.cluster.stop(victim);
-                self.corrupt(victim);
-                self.cluster.crash(other, CrashMode::Process);
-                self.cluster.start(victim);
-                let error = self.cluster.failure(victim);
-                assert!(matches!(error, Error::Damaged { .. }), "{error}");
-                self.cluster.wipe(victim);
-                self.cluster.start(other);
+            Fault::Files(fault) => {
+                let (archived, mut random) = (self.archived, self.random.fork());
+                file_faults::inject(self, fault, victim, archived, &mut random);
             }
             Fault::FullDisk => {
                 self.cluster.machines[victim].files.fill();
@@ -167,18 +173,39 @@ impl Simulation {
             }
         }
     }
+}
 
-    /// Flips a bit in every copy of an archived message in the victim's message journal.
-    fn corrupt(&self, victim: usize) {
-        let (files, body) = (&self.cluster.machines[victim].files, body(self.archived));
-        for path in files.paths().into_iter().filter(|path| path.starts_with(format!("{DIRECTORY}/journal")))
-        {
-            for (offset, window) in files.contents(&path).windows(body.len()).enumerate() {
-                if window == body.as_bytes() {
-                    files.flip(&path, offset as u64, 0);
-                }
-            }
+impl Testbed for Simulation {
+    fn start(&mut self, index: usize) {
+        self.cluster.start(index);
+    }
+
+    fn kill(&mut self, index: usize) {
+        if self.random.one_in(2) {
+            self.power_failure(index);
+        } else {
+            self.cluster.crash(index, CrashMode::Process);
         }
+    }
+
+    fn status(&self, index: usize) -> ClusterStatus {
+        self.cluster.status(index)
+    }
+
+    fn directory(&self, index: usize) -> Directory {
+        self.cluster.directory(index)
+    }
+
+    fn settle(&mut self) {
+        self.cluster.settle();
+    }
+
+    fn serve(&mut self) {
+        Simulation::serve(self);
+    }
+
+    fn send_at_risk(&mut self, pair: [usize; 2]) {
+        self.cluster.send_at_risk(&mut self.clients, pair);
     }
 }
 
@@ -189,6 +216,7 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
     let mut cluster = Cluster::new("simulation", 3);
     // Most of the test's time passes in elections, and it tolerates those that no fault has caused.
     cluster.options.election_timeout = Duration::from_millis(600);
+    cluster.journal.scrub_interval = Duration::from_millis(500);
     cluster.start_all();
     cluster.settle();
     let mut clients = Clients::start(&cluster.broker_urls());
@@ -204,12 +232,17 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
         let victim = if simulation.random.one_in(3) { (leader + 1) % 3 } else { leader };
         println!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
         simulation.begin_traffic();
+        let repairs = simulation.repairs();
         simulation.inject(fault, victim);
         simulation.serve();
         simulation.clients.allow(SENDS_PER_STEP);
         simulation.cluster.network.heal();
         simulation.cluster.start_all();
         simulation.serve();
+        if !matches!(fault, Fault::Files(_)) {
+            simulation.cluster.settle();
+            assert!(simulation.repairs() <= repairs, "seed {seed}: intact files were set aside");
+        }
     }
     let Simulation { mut cluster, clients, .. } = simulation;
     assert_eq!(cluster.check(clients), [], "seed {seed}");

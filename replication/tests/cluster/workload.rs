@@ -27,6 +27,7 @@ const PRODUCERS: u32 = 3;
 const TRANSACTED_PRODUCER: u32 = 0;
 /// The message that follows all others.
 const LAST: Id = Id { producer: PRODUCERS, number: 1 };
+const AT_RISK_PRODUCER: u32 = 98;
 const DELIVERIES_PER_ACK: usize = 7;
 
 /// The clients. They send only what [`Clients::allow`] permits, so the amount of data does not depend on the speed
@@ -86,6 +87,25 @@ impl Clients {
             }
             id
         })
+    }
+
+    /// Sends some messages to `brokers` that the cluster is allowed to lose, and returns the first.
+    pub(crate) fn send_at_risk(&mut self, brokers: &[String]) -> Id {
+        let ids = Vec::from_iter(
+            (self.allowed as u64..).take(10).map(|number| Id { producer: AT_RISK_PRODUCER, number }),
+        );
+        let sending = Box::pin(async {
+            let session = open_session(&failover(brokers), AcknowledgeMode::Auto).await;
+            for id in &ids {
+                send(&session, "at-risk", *id).await.unwrap();
+            }
+            _ = session.connection().close().await;
+        });
+        RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, sending).await }).unwrap();
+        self.allowed += ids.len();
+        let sends = ids.iter().map(|id| (vec![("at-risk", *id)], Outcome::Unknown));
+        self.shared.history.lock().unwrap().sends.extend(sends);
+        ids[0]
     }
 
     /// Waits until the consumer has received everything, and disconnects.
@@ -236,14 +256,16 @@ pub(crate) fn stored_messages(files: Arc<dyn FileSystem>, directory: &Path) -> V
 }
 
 /// Returns the leader's position in `statuses` if those members are the only ones, all are voters, and all have
-/// applied the same entries.
+/// applied the same entries to intact files.
 pub(crate) fn settled_leader(statuses: &[ClusterStatus]) -> Option<usize> {
     let leader = statuses.iter().position(|status| status.is_leader)?;
     let ClusterStatus { members, applied, .. } = &statuses[leader];
     let is_settled = members.len() == statuses.len()
         && members.iter().all(|it| it.is_up && it.role != Role::Learner && it.lag == Some(0))
         && statuses.iter().all(|status| status.applied == *applied && status.members.len() == members.len());
-    is_settled.then_some(leader)
+    let hash = statuses[leader].integrity.hash;
+    let are_intact = statuses.iter().all(|it| it.integrity.hash == hash && it.integrity.damage.is_none());
+    (is_settled && are_intact).then_some(leader)
 }
 
 /// Returns a port below the ephemeral range, so that no connection takes it while its member is down.

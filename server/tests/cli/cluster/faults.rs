@@ -2,10 +2,11 @@
 //!
 //! `CORRIERE_SEED` selects the faults and their victims, and `CORRIERE_FAULTS` is their number.
 
-use std::fs;
+mod files;
 
 use nix::sys::signal::Signal;
 
+use super::file_faults::{self, FileFault};
 use super::health::{self, HealthChecker};
 use super::history::{History, Id};
 use super::java::JavaClients;
@@ -13,7 +14,7 @@ use super::members::{Members, NAMES};
 use super::namespaces::{Isolation, Namespaces, enlarge_disk, fill_disk};
 use super::pipeline::Pipeline;
 use super::random::{Random, env_u64};
-use super::workload::{Clients, body, wait_until};
+use super::workload::{Clients, wait_until};
 
 const SENDS_PER_STEP: usize = 20;
 
@@ -26,14 +27,14 @@ enum Fault {
     SmallPackets,
     Terminate,
     DeletedDirectory,
-    CorruptFile,
+    Files(FileFault),
     Transfer,
     RemoveAndAdd,
     FullDisk,
     Partition { outgoing: bool, incoming: bool },
 }
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 19] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::Pause,
@@ -41,7 +42,12 @@ const FAULTS: [Fault; 14] = [
     Fault::SmallPackets,
     Fault::Terminate,
     Fault::DeletedDirectory,
-    Fault::CorruptFile,
+    Fault::Files(FileFault::CorruptMessage),
+    Fault::Files(FileFault::BitRot),
+    Fault::Files(FileFault::RandomDamage),
+    Fault::Files(FileFault::TruncatedLog),
+    Fault::Files(FileFault::KnownRollback),
+    Fault::Files(FileFault::UnnoticedRollback),
     Fault::Transfer,
     Fault::RemoveAndAdd,
     Fault::FullDisk,
@@ -117,7 +123,7 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
         clients.allow(SENDS_PER_STEP);
         wait_until("the clients are sending", || clients.outstanding() < SENDS_PER_STEP);
         clients.allow(SENDS_PER_STEP);
-        inject(&mut members, &mut clients, archived, fault, victim);
+        inject(&mut members, &mut clients, archived, fault, victim, &mut random);
         serve(&mut clients);
         clients.allow(SENDS_PER_STEP);
         members.namespaces.as_ref().unwrap().heal();
@@ -135,7 +141,14 @@ fn serve(clients: &mut AllClients) {
 }
 
 /// `archived` is a message that every member holds.
-fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: Fault, victim: usize) {
+fn inject(
+    members: &mut Members,
+    clients: &mut AllClients,
+    archived: Id,
+    fault: Fault,
+    victim: usize,
+    random: &mut Random,
+) {
     let others = [(victim + 1) % 3, (victim + 2) % 3];
     let wait_for_another_leader = |members: &Members| {
         wait_until("another member leads", || others.iter().any(|other| members.status(*other).is_leader));
@@ -156,14 +169,8 @@ fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: 
         Fault::SmallPackets => health::limit_packet_size(members, victim),
         Fault::Terminate => members.terminate(victim),
         Fault::DeletedDirectory => members.wipe(victim),
-        Fault::CorruptFile => {
-            members.terminate(victim);
-            corrupt(members, victim, &body(archived));
-            members.kill(others[0]);
-            members.start(victim);
-            assert!(members.failure(victim).contains("is corrupt or incomplete"));
-            members.wipe(victim);
-            members.start(others[0]);
+        Fault::Files(fault) => {
+            file_faults::inject(&mut files::Processes { members, clients }, fault, victim, archived, random);
         }
         Fault::Transfer => {
             wait_until("leadership is transferred", || members.operate("transfer").0 == Some(0));
@@ -189,7 +196,8 @@ fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: 
                 serve(clients);
                 members.has_exited(victim)
             });
-            members.failure(victim);
+            let log = members.failure(victim);
+            assert!(log.contains("this member of the cluster has stopped"), "{log}");
             enlarge_disk(&disk);
         }
         Fault::Partition { outgoing, incoming } => {
@@ -203,18 +211,6 @@ fn inject(members: &mut Members, clients: &mut AllClients, archived: Id, fault: 
                 }
             }
             wait_for_another_leader(members);
-        }
-    }
-}
-
-/// Flips a bit in every copy of a message body in the victim's message journal.
-fn corrupt(members: &Members, victim: usize, body: &str) {
-    for file in fs::read_dir(members.store(victim).join("journal")).unwrap() {
-        let path = file.unwrap().path();
-        let mut contents = fs::read(&path).unwrap();
-        while let Some(offset) = contents.windows(body.len()).position(|window| window == body.as_bytes()) {
-            contents[offset] ^= 1;
-            fs::write(&path, &contents).unwrap();
         }
     }
 }

@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tempfile::TempDir;
 
+use super::file_faults::Directory;
 use super::history::{History, Violation};
 use super::namespaces::{Namespaces, mount_disk, unmount_disk};
 use super::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
@@ -24,7 +25,7 @@ const CONFIG: &str = "
 allow_anonymous = true
 send_timeout = '3m'
 redelivery = { maximum_redeliveries = -1, initial_delay = '0s', delay = '0s' }
-store = { max_file_length = '256KiB' }
+store = { max_file_length = '256KiB', scrub_interval = '1s' }
 replication = { election_timeout = '1s' }
 ";
 
@@ -108,6 +109,19 @@ impl Members {
 
     pub(super) fn store(&self, index: usize) -> PathBuf {
         self.disk(index).join("local")
+    }
+
+    pub(super) fn files(&self, index: usize) -> Directory {
+        Directory { files: Arc::new(Disk), root: self.store(index) }
+    }
+
+    /// Gives the members other client ports from their next start on, and returns the previous ports.
+    pub(super) fn hide_from_clients(&mut self) -> Vec<Ports> {
+        let mut fresh = std::mem::take(&mut Self::new(self.ports.len(), None).ports);
+        for (new, old) in fresh.iter_mut().zip(&self.ports) {
+            (new.replication, new.management) = (old.replication, old.management);
+        }
+        std::mem::replace(&mut self.ports, fresh)
     }
 
     pub(super) fn log(&self, index: usize) -> PathBuf {

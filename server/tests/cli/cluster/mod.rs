@@ -3,6 +3,8 @@
 mod backup;
 mod bridge;
 mod faults;
+#[path = "../../../../replication/tests/cluster/file_faults.rs"]
+mod file_faults;
 mod health;
 #[path = "../../../../replication/tests/cluster/history.rs"]
 mod history;
@@ -19,6 +21,7 @@ mod program;
     reason = "the file is shared with the other integration tests"
 )]
 mod random;
+mod repair;
 #[path = "../../../../replication/tests/cluster/workload.rs"]
 mod workload;
 
