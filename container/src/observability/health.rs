@@ -119,7 +119,7 @@ impl Health {
         let problem = if state.has_leader { "catching up" } else { "no contact with a working leader" };
         let member = check(state.is_caught_up, problem);
         let cluster =
-            check(state.is_cluster_complete, "not all members have caught up; stop no other member");
+            check(state.is_cluster_complete, "some member is behind or damaged; stop no other member");
         Some(HealthReport::new([("member".to_owned(), member), ("cluster".to_owned(), cluster)].into()))
     }
 

@@ -17,9 +17,9 @@ use crate::terminal::Terminal;
 
 const HEADER: &[&str] = &["MEMBER", "ADDRESS", "ROLE", "STATE", "LAG"];
 
-/// The error for a cluster that works, but in which the named members have not caught up. The exit code is 3.
+/// The error for a cluster that works, but in which the named members are behind or damaged. The exit code is 3.
 #[derive(Debug, thiserror::Error)]
-#[error("not caught up: {0}; stop no other member")]
+#[error("behind or damaged: {0}; stop no other member")]
 pub(crate) struct Degraded(String);
 
 #[derive(Debug, Args)]
@@ -151,6 +151,7 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
     let status = client.status().await?;
     let row = |it: &MemberStatus| {
         let state = match (it.is_up, status.is_leader) {
+            (true, _) if it.is_damaged => "damaged",
             (true, true) if !it.is_caught_up => "behind",
             (true, _) => "up",
             (false, true) => "down",
@@ -176,7 +177,7 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
             "the member that was asked has not caught up; stop no other member".to_owned()
         }
         Condition::Degraded => {
-            let behind = status.members.iter().filter(|it| !it.is_caught_up);
+            let behind = status.members.iter().filter(|it| !it.is_caught_up || it.is_damaged);
             let names: Vec<_> = behind.map(|it| format!("member `{}`", it.name)).collect();
             return Err(Degraded(names.join(", ")).into());
         }

@@ -47,6 +47,8 @@ fn damage_without_a_good_copy_is_reported_by_queue_and_is_no_configuration_error
         r#"corriere_destination_damaged_messages{kind="queue",destination="archive"}"#,
         1,
     );
+    let (code, output) = members.operate("status");
+    assert!(code == Some(3) && output.contains("damaged"), "{output}");
     members.terminate(0);
     members.start(0);
     let log = members.failure(0);
