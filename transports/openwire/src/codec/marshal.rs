@@ -52,8 +52,10 @@ impl WireFormat {
         structure.write_fields(&mut writer)?;
         let size = target.len() - start - 4;
         let maximum = self.maximum_frame_size.min(MAX_FRAME_BYTES);
-        let prefix = u32::try_from(size).ok().filter(|_| size <= maximum);
-        let prefix = prefix.ok_or_else(|| EncodeError::new(EncodeErrorKind::Frame { size, maximum }))?;
+        let prefix = match u32::try_from(size) {
+            Ok(prefix) if size <= maximum => prefix,
+            _ => return Err(EncodeError::new(EncodeErrorKind::Frame { size, maximum })),
+        };
         if let Some(slot) = target.get_mut(start..start + 4) {
             slot.copy_from_slice(&prefix.to_be_bytes());
         }
