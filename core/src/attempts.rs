@@ -77,7 +77,7 @@ impl Attempts {
                 self.has_failed_conversion = true;
                 FailureOutcome::NotCounted(Duration::ZERO)
             }
-            CauseKind::Resource => FailureOutcome::NotCounted(delay_after(1)),
+            CauseKind::Resource | CauseKind::Postponed => FailureOutcome::NotCounted(delay_after(1)),
             CauseKind::Overtaken => {
                 self.is_redelivered = true;
                 FailureOutcome::NotCounted(delay_after(1))

@@ -35,6 +35,8 @@ pub enum Disposition {
         delay: Option<Duration>,
     },
     /// Redeliver the message without counting the attempt towards the redelivery limit.
+    ///
+    /// If the error is back pressure, such as a full destination, the delay ends when the listener pauses or stops.
     Postpone {
         /// The delay before redelivery.
         delay: Duration,

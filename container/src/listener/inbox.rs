@@ -104,6 +104,12 @@ pub(crate) fn begin_error(error: InboxError) -> ListenerError {
     }
 }
 
+/// Returns whether `error` postpones its message because the database is unavailable.
+pub(crate) fn waits_for_database(error: &ListenerError) -> bool {
+    matches!(error.disposition(), Disposition::Postpone { .. })
+        && matches!(error.source().downcast_ref(), Some(InboxError::Database(_)))
+}
+
 impl ListenerDef {
     /// Returns the store of the listener's saga, which its first argument selects.
     pub(crate) fn saga_store(&self, beans: &Beans) -> Option<Bean<SagaStore>> {

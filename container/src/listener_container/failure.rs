@@ -41,7 +41,7 @@ impl Failure {
         let conversion = error.source().downcast_ref::<ConversionError>();
         let is_unreadable = conversion
             .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
-        let kind = catch_panic_sync(|| classify(error.source())).unwrap_or(CauseKind::Failure);
+        let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
         let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
         let text = catch_panic_sync(|| error.chain())
             .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
@@ -128,8 +128,12 @@ impl Failure {
 
 /// Decides whose failure an error is. Back pressure anywhere in its chain of causes does not count towards the
 /// redelivery limit.
-fn classify(error: &(dyn std::error::Error + 'static)) -> CauseKind {
-    let mut next = Some(error);
+fn classify(error: &ListenerError) -> CauseKind {
+    #[cfg(feature = "sql")]
+    if crate::listener::inbox::waits_for_database(error) {
+        return CauseKind::Resource;
+    }
+    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error.source());
     while let Some(error) = next {
         // The chain skips a transparent variant, and a box hides the type of its content.
         let client_error = match error.downcast_ref() {

@@ -1,13 +1,11 @@
 //! What a worker does in addition for the listener of a saga.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::CauseKind;
 use corriere_sql::saga::Envelope;
 
-use super::ContainerState;
 use super::failure::Failure;
 use super::shared::Shared;
 use crate::listener::saga_context::SagaContext;
@@ -46,10 +44,8 @@ pub(super) async fn on_failure(shared: &Shared, invocation: &Invocation, mut fai
         // Messages wait in the broker while the database is down, as they do in any other outage.
         (Custody::Broker, Disposition::Postpone { .. }) => {
             shared.catch_up.fall_behind(shared.settings.clock.steady());
-            // The consumer is about to close, so a delay would let later messages overtake this one.
-            if shared.state() != ContainerState::Running {
-                failure.disposition = Disposition::Postpone { delay: Duration::ZERO };
-            }
+            // The instance does not know about the message, so only the broker can keep the later ones behind it.
+            failure.kind = CauseKind::Resource;
         }
         (Custody::Broker, _) => {}
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Cause, CauseKind};
@@ -11,7 +11,7 @@ use tracing::Span;
 
 use super::failure::{self, Failure};
 use super::shared::{Counters, Shared};
-use super::{ContainerState, DeliveryOutcome, DeliveryReport, span};
+use super::{DeliveryOutcome, DeliveryReport, span};
 use crate::listener::Disposition;
 
 /// Whether the session is still usable after a delivery.
@@ -122,15 +122,14 @@ pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, Deliv
     }
     let cause = cause(shared.listener.id, failure.kind, &failure.text);
     match failure.disposition {
-        Disposition::Redeliver { mut delay } => {
-            // The consumer is about to close, so a delay would only let later messages overtake this healthy one.
-            if failure.kind == CauseKind::Resource && shared.state() != ContainerState::Running {
-                delay.get_or_insert(Duration::ZERO);
-            }
+        Disposition::Redeliver { delay } => {
             (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::Postpone { delay } => {
-            let cause = cause.with_kind(CauseKind::Resource);
+            // Back pressure keeps its kind, and with it the message's place, whoever has chosen the delay.
+            let kind =
+                if failure.kind == CauseKind::Resource { CauseKind::Resource } else { CauseKind::Postponed };
+            let cause = cause.with_kind(kind);
             (Release::Redeliver { delay: Some(delay), cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::DeadLetter => (Release::DeadLetter { cause }, DeliveryOutcome::DeadLettered),

@@ -131,10 +131,17 @@ pub enum CauseKind {
     ///
     /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
     /// redelivery delay. The failure does not count towards the redelivery limit.
+    ///
+    /// With blocking redelivery, the delay only slows the consumer down. It ends when the consumer closes, so that
+    /// later messages cannot overtake this one.
     Resource,
+    /// The application wants the message later. The failure does not count towards the redelivery limit, and the
+    /// delay outlasts the consumer.
+    Postponed,
     /// The application may have processed the message, but an earlier message must be redelivered first, or a full
     /// destination has prevented the commit.
     ///
-    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit.
+    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit. A delay ends
+    /// with the consumer, as for [`Self::Resource`].
     Overtaken,
 }

@@ -448,6 +448,35 @@ fn delivery_is_retried_indefinitely_at_a_fixed_delay_while_resources_are_exhaust
 }
 
 #[test]
+fn only_a_delay_for_back_pressure_ends_with_its_consumer() {
+    for (kind, policy, expected) in [
+        (CauseKind::Resource, policy(), &[1, 2][..]),
+        (CauseKind::Overtaken, policy(), &[1, 2]),
+        (CauseKind::Resource, non_blocking(), &[2]),
+        (CauseKind::Postponed, policy(), &[2]),
+        (CauseKind::Failure, policy(), &[2]),
+    ] {
+        for closes_first in [false, true] {
+            let mut harness = Harness::new();
+            let (connection, orders) = (harness.connect(), queue("orders"));
+            let consumer = harness.consumer_with(connection, &orders, window(5), Some(policy.clone()));
+            harness.send(connection, message(&orders, 1));
+            harness.send(connection, message(&orders, 2));
+            if closes_first {
+                harness.close(consumer, 1);
+            }
+            let cause = Cause { kind, ..Cause::failure("not now") };
+            harness.ack(consumer, 1, 1, AckKind::Redelivered { delay: Some(SECOND), cause });
+            harness.close_session(consumer);
+
+            let next = harness.consumer(connection, &orders, window(5));
+            assert_eq!(sequences(&harness.received(next)), expected, "{kind:?}, {closes_first}");
+            assert_eq!(harness.machine.delayed(&orders, harness.now), 2 - expected.len() as u64);
+        }
+    }
+}
+
+#[test]
 fn possibly_delivered_ack_marks_a_message_as_redelivered_without_counting_a_failure() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));

@@ -5,6 +5,7 @@ mod support;
 
 mod acknowledgement;
 mod all_modes;
+mod back_pressure;
 mod batches;
 mod broker_errors;
 mod control;

@@ -47,3 +47,16 @@ async fn test_that_needs_postgres_is_told_to_name_a_database(app: TestApp) {
     let listener = ListenerDef::new("typed", async |_: Inbox<Postgres>| {}).queue("orders");
     app.config("[data_sources.shop]\nurl = 'postgres://shop@db/shop'").listeners([listener]).start().await;
 }
+
+#[corriere::test]
+async fn message_that_waits_for_the_database_keeps_its_place_through_a_stop(app: TestApp) {
+    let echo =
+        ListenerDef::new("echo", async |number: u32, _: Inbox| number).queue("in").set("send_to", "out");
+    let app = app.config("data_sources.db.url = 'sqlite:unused'").listeners(echo.clone()).start().await;
+    app.bean::<sqlx::AnyPool>("db").close().await;
+    app.send("in", &1).await;
+    app.settled(echo).await.delayed().times(1);
+
+    // The clock stands still, so the message arrives only if its delay has ended with the consumer.
+    assert_eq!(app.stop().await.start().await.take_one::<u32>("out").await, 1);
+}

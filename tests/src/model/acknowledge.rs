@@ -151,14 +151,17 @@ impl Model {
                 CauseKind::Failure => (true, Some(entry.failed_deliveries + 1)),
                 CauseKind::Conversion if entry.conversion_failed => (true, Some(entry.failed_deliveries + 1)),
                 CauseKind::Conversion => (false, None),
-                CauseKind::Resource => (false, Some(1)),
+                CauseKind::Resource | CauseKind::Postponed => (false, Some(1)),
                 _ => unreachable!("the generated histories do not use this cause"),
             };
             entry.conversion_failed |= cause.kind == CauseKind::Conversion;
+            let is_backoff = cause.kind == CauseKind::Resource && !policy.non_blocking;
+            let delay = if is_backoff && !is_open { Some(Duration::ZERO) } else { delay };
             let not_before = failures.map(|failures| {
                 let delay = delay.unwrap_or_else(|| policy.delay_after(failures));
                 self.now.saturating_add(delay)
             });
+            entry.backoff_until = if is_backoff { not_before } else { None };
             let requeue = Requeue {
                 is_counted,
                 dlq_cause: DeadLetterCause::Failure(cause.clone()),

@@ -363,6 +363,7 @@ impl Model {
         for entry in &mut self.entries {
             if entry.reserved_for.as_ref() == Some(key) {
                 entry.reserved_for = None;
+                entry.not_before = entry.lasting_delay();
             }
         }
         if let QueueKey::Private { topic, .. } = &queue_key {

@@ -93,6 +93,8 @@ pub struct Entry {
     pub possibly_delivered: bool,
     /// The earliest redelivery time.
     pub not_before: Option<Timestamp>,
+    /// The end of the latest delay for back pressure. Such a delay is not stored, and ends with its consumer.
+    pub backoff_until: Option<Timestamp>,
     /// The subscription that the message is reserved for during blocking redelivery. No other subscription
     /// may receive the message.
     pub reserved_for: Option<SubscriptionKey>,
@@ -152,6 +154,11 @@ impl Entry {
     #[must_use]
     pub fn is_parked(&self) -> bool {
         self.not_before == Some(DeliveryState::PARKED)
+    }
+
+    /// Returns the earliest redelivery time that applies once the consumer has closed or the broker has restarted.
+    pub(super) fn lasting_delay(&self) -> Option<Timestamp> {
+        if self.not_before == self.backoff_until { None } else { self.not_before }
     }
 
     /// Returns the expected `JMSXDeliveryCount` of the next delivery.

@@ -50,6 +50,7 @@ impl Model {
             conversion_failed: false,
             possibly_delivered: false,
             not_before: None,
+            backoff_until: None,
             reserved_for: None,
             holder: None,
             dead_letter,

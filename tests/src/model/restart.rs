@@ -101,6 +101,7 @@ impl Model {
             conversion_failed: recovered.state.conversion_failed,
             possibly_delivered: recovered.state.possibly_delivered,
             not_before: self.store.delayed_until(recovered.stored),
+            backoff_until: None,
             reserved_for: None,
             holder: None,
             dead_letter: None,

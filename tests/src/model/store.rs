@@ -404,7 +404,7 @@ impl Model {
                 recipient: entry.queue_key.recipient().expect("a stored entry has a recipient"),
                 message: entry.id(),
                 failed: entry.failed_deliveries,
-                delayed_until: pending(entry.not_before),
+                delayed_until: pending(entry.lasting_delay()),
                 not_before: None,
                 since: Timestamp(0),
                 conversion_failed: entry.conversion_failed,

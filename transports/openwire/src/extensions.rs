@@ -66,7 +66,7 @@ pub fn is_supported_by(properties: &PrimitiveMap) -> bool {
 /// redelivery.
 ///
 /// The request is encoded as a Java exception in the ack's `poison_cause` field. The exception class is
-/// `corriere.Failure`, `corriere.Conversion` or `corriere.Resource`. The exception message contains:
+/// the name of the [`CauseKind`], such as `corriere.Failure`. The exception message contains:
 /// - Line 1: the delay in milliseconds, or an empty line.
 /// - Line 2: the listener name, or an empty line.
 /// - The remaining lines: the failure cause, truncated to 16,000 bytes.
@@ -79,10 +79,11 @@ pub struct RedeliveryRequest {
     pub cause: Cause,
 }
 
-const CLASSES: [(CauseKind, &str); 4] = [
+const CLASSES: [(CauseKind, &str); 5] = [
     (CauseKind::Failure, "corriere.Failure"),
     (CauseKind::Conversion, "corriere.Conversion"),
     (CauseKind::Resource, "corriere.Resource"),
+    (CauseKind::Postponed, "corriere.Postponed"),
     (CauseKind::Overtaken, "corriere.Overtaken"),
 ];
 

@@ -164,18 +164,17 @@ impl Machine {
             self.context.budget().charge_settlement(SETTLE_COST);
             consumer.unreserve(at);
             // A closed subscription has discarded its waiting messages.
-            if self.destinations.entry(at).is_none() {
+            let Some(backlog) = self.destinations.backlog_mut(at.queue) else { continue };
+            let Some(entry) = backlog.get(at.position) else { continue };
+            if !entry.delay_ends_on_close(consumer.ends_delays_on_close, now) {
+                backlog.make_available(at.position, now);
                 continue;
             }
-            if consumer.ends_delays_on_close
-                && let Some(entry) = self.destinations.entry_mut(at)
-                && entry.end_first_delay(at, &mut self.timers, now)
-            {
-                self.store_delivery_state(at);
+            backlog.set_state(at.position, EntryState::Ready);
+            if let Some(entry) = backlog.get_mut(at.position).expected() {
+                entry.end_delay(at, &mut self.timers, now);
             }
-            if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
-                backlog.make_available(at.position, now);
-            }
+            self.store_delivery_state(at);
         }
         true
     }

@@ -45,7 +45,7 @@ impl Machine {
         reserve_for: Option<ConsumerKey>,
     ) {
         let Some(entry) = self.destinations.entry_mut(at) else { return };
-        let is_exhausted = entry.record_failure(failure, self.context.now());
+        let is_exhausted = entry.record_failure(failure, reserve_for.is_some(), self.context.now());
         let is_paged_out = entry.is_paged_out();
         if is_paged_out {
             // Store the failure count now. Dead-lettering has to wait for the body to be paged in, and the

@@ -52,6 +52,12 @@ impl<'a> Failure<'a> {
     pub(crate) fn without_delay(cause: &'a Cause, policy: &'a RedeliveryPolicy) -> Self {
         Self { cause, policy, delay: Some(Duration::ZERO) }
     }
+
+    /// Returns whether the delay is a backoff: it slows down the consumer of a healthy message, and ends with that
+    /// consumer. A delay that outlasts its consumer lets later messages overtake.
+    fn is_backoff(&self) -> bool {
+        matches!(self.cause.kind, CauseKind::Resource | CauseKind::Overtaken) && !self.policy.non_blocking
+    }
 }
 
 #[derive(Debug)]
@@ -65,6 +71,8 @@ pub(crate) struct Entry {
     /// The earliest delivery time. It must not change in the `Delayed` and `Reserved` states, because the
     /// backlog then uses it as an index key. It is a wall-clock time for a scheduled job, and otherwise a steady time.
     pub(super) not_before: Timestamp,
+    /// Whether `not_before` ends a [backoff](Failure::is_backoff), which is not stored.
+    is_backoff: bool,
     /// Whether the body is being paged in.
     pub(super) is_loading: bool,
     /// Whether the message was recovered from the store and has not been dispatched since.
@@ -91,6 +99,7 @@ impl Entry {
             group: None,
             store_sequence: 0,
             not_before: Timestamp(0),
+            is_backoff: false,
             is_loading: false,
             is_recovered: false,
             is_body_released: false,
@@ -258,12 +267,17 @@ impl Entry {
     /// Records a failed delivery and sets the redelivery time. Returns `true` if the message has no
     /// redeliveries left.
     ///
-    /// Two kinds of failure do not count towards the redelivery limit: failures caused by an unavailable
-    /// resource, and the first failure to convert the message for a listener.
-    pub(crate) fn record_failure(&mut self, failure: &Failure<'_>, now: Timestamp) -> bool {
+    /// [`CauseKind`] says which failures count towards the redelivery limit. `is_reserved` says that the message
+    /// will wait for the same consumer.
+    pub(crate) fn record_failure(
+        &mut self,
+        failure: &Failure<'_>,
+        is_reserved: bool,
+        now: Timestamp,
+    ) -> bool {
         let is_counted = match failure.cause.kind {
             CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
-            CauseKind::Resource => false,
+            CauseKind::Resource | CauseKind::Postponed => false,
             CauseKind::Overtaken => {
                 self.flag_redelivered();
                 false
@@ -275,9 +289,11 @@ impl Entry {
         }
         let failures = if is_counted { self.failed_deliveries } else { 1 };
         let is_exhausted = is_counted && failure.policy.is_exhausted(self.failed_deliveries);
+        self.is_backoff = failure.is_backoff();
         self.not_before = match (&failure.cause.kind, failure.delay) {
             // A stored delay would postpone the dead letter after a crash.
             _ if is_exhausted => now,
+            _ if self.is_backoff && !is_reserved => now,
             (CauseKind::Conversion, _) if !is_counted => now,
             (_, Some(delay)) => now.saturating_add(delay),
             (_, None) => failure.policy.next_delivery(now, failures, self.message.id().0),
@@ -290,11 +306,13 @@ impl Entry {
     pub(crate) fn delay_undeliverable(&mut self, policy: &RedeliveryPolicy, now: Timestamp) {
         let earliest = now.saturating_add(MIN_UNDELIVERABLE_DELAY);
         self.not_before = policy.next_delivery(now, 1, self.message.id().0).max(earliest);
+        self.is_backoff = false;
     }
 
     /// Delays the message indefinitely, until an admin request retries, moves or purges it.
     pub(crate) fn park(&mut self) {
         self.not_before = DeliveryState::PARKED;
+        self.is_backoff = false;
     }
 
     pub(crate) fn is_parked(&self) -> bool {
@@ -309,7 +327,7 @@ impl Entry {
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
     pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
-        let not_before = (!self.is_due(now.steady)).then_some(now.to_wall(self.not_before));
+        let not_before = if self.is_due(now.steady) || self.is_backoff { None } else { Some(now.to_wall(self.not_before)) };
         DeliveryState {
             failed_deliveries: self.failed_deliveries,
             not_before,
@@ -329,15 +347,18 @@ impl Entry {
         }
     }
 
-    /// Ends the delay that follows the first failure. Returns `true` if the message was waiting for it. Later delays
-    /// remain, or a client that closes its consumer after each rollback would use up all attempts at once.
-    pub(crate) fn end_first_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) -> bool {
-        if self.is_due(now) || self.failed_deliveries > 1 {
-            return false;
-        }
+    /// Returns whether the message waits for a delay that ends when its consumer closes. A backoff always does, and the
+    /// delay after the first failure does if `ends_first_delay`. Later delays remain, or a client that closes its
+    /// consumer after each rollback would use up all attempts at once.
+    pub(crate) fn delay_ends_on_close(&self, ends_first_delay: bool, now: Timestamp) -> bool {
+        !self.is_due(now) && (self.is_backoff || (ends_first_delay && self.failed_deliveries <= 1))
+    }
+
+    /// Ends the redelivery delay of a message that has been made ready.
+    pub(crate) fn end_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
+        debug_assert_eq!(self.state, EntryState::Ready, "the time is an index key while the message waits");
         timers.remove(self.not_before, Timer::Redelivery(at));
         self.not_before = now;
-        true
     }
 
     pub(crate) fn cancel_timers(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {

@@ -306,8 +306,10 @@ fn record_failure(entry: &mut Entry, kind: CauseKind, policy: &RedeliveryPolicy)
     let (kind, delay) = match kind {
         // RabbitMQ does not record that a conversion has failed, so any earlier failure may have been one.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
-        // This provider flags the message as redelivered in both cases, and applies no jitter.
-        CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),
+        // This provider flags the message as redelivered in these cases, and applies no jitter.
+        CauseKind::Resource | CauseKind::Postponed | CauseKind::Overtaken => {
+            (CauseKind::Overtaken, Some(policy.initial_delay))
+        }
         _ => (kind, None),
     };
     entry.attempts.record_failure(kind, delay, policy, entry.tag.arrival).delay()

@@ -22,11 +22,17 @@ async fn check_scenarios(new_app: fn() -> TestApp) {
     for case in 0..env_u64("CORRIERE_CASES").unwrap_or(DEFAULT_CASES) {
         let seed = first_seed.wrapping_add(case);
         println!("CORRIERE_SEED={seed} CORRIERE_CASES=1");
-        let scenario = Scenario::generate(seed);
-        let history = Box::pin(driver::run(new_app(), &scenario)).await;
-        if let Err(violation) = rules::check(&scenario, &history) {
-            panic!("seed {seed}: {violation}\n{scenario}\n{history}");
+        check(new_app(), seed, &Scenario::generate(seed)).await;
+        if seed.is_multiple_of(3) {
+            check(new_app(), seed, &Scenario::generate_back_pressure(seed)).await;
         }
+    }
+}
+
+async fn check(app: TestApp, seed: u64, scenario: &Scenario) {
+    let history = Box::pin(driver::run(app, scenario)).await;
+    if let Err(violation) = rules::check(scenario, &history) {
+        panic!("seed {seed}: {violation}\n{scenario}\n{history}");
     }
 }
 

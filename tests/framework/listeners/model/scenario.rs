@@ -131,6 +131,25 @@ impl Scenario {
         scenario
     }
 
+    /// Generates healthy messages for one worker, which is paused or stopped while its target is full. No group
+    /// protects their order. [`Self::generate`] rarely combines all of this.
+    pub(super) fn generate_back_pressure(seed: u64) -> Self {
+        let random = &mut Random::new(seed);
+        let mut scenario = Self { concurrency: "1", capacity: 3, ..Self::generate(seed) };
+        scenario.scripts.truncate(15);
+        for script in &mut scenario.scripts {
+            (script.group, script.failures, script.failure) = (None, 0, Failure::Error);
+            if script.ending == Ending::InvalidReply {
+                script.ending = Ending::Reply;
+            }
+        }
+        for (_, fault) in &mut scenario.faults {
+            let interruption = pick(random, &[Interruption::Pause, Interruption::Stop]);
+            *fault = Fault { ticks: random.between(5, 20), interruption: Some(interruption) };
+        }
+        scenario
+    }
+
     pub(super) fn is_transacted(&self) -> bool {
         self.ack == "transacted"
     }
@@ -150,12 +169,21 @@ impl Scenario {
         self.lost_connections() > 0
     }
 
-    pub(super) fn configuration(&self) -> String {
-        let Self { ack, concurrency, full_policy, capacity, .. } = self;
-        // A redelivery delay holds back later messages only while the consumer stays open.
+    fn redelivery_delay(&self) -> &'static str {
+        let is_healthy = |script: &Script| script.failures == 0 && script.ending != Ending::InvalidReply;
+        if self.scripts.iter().all(is_healthy) {
+            // This outlasts a pause or a stop.
+            return "15s";
+        }
+        // A message's own failure holds back later messages only while the consumer stays open.
         let keeps_consumer =
             self.has_one_worker() && self.faults.iter().all(|(_, fault)| fault.interruption.is_none());
-        let delay = if keeps_consumer { "1s" } else { "0s" };
+        if keeps_consumer { "1s" } else { "0s" }
+    }
+
+    pub(super) fn configuration(&self) -> String {
+        let Self { ack, concurrency, full_policy, capacity, .. } = self;
+        let delay = self.redelivery_delay();
         let redeliveries = MAX_ATTEMPTS - 1;
         let mut text = format!(
             "[broker]
