@@ -139,13 +139,7 @@ impl UncommittedSends {
         let size = (topic.name().len() + message.size()) as u64;
         let replaced = self.reserved.get(topic.name()).copied().unwrap_or(0);
         let total = self.reserved_bytes - replaced + size;
-        if total > budget_bytes {
-            let reason = format!(
-                "cannot retain the message for {topic}: one transaction can retain {budget_bytes} bytes, an \
-                 eighth of `broker.memory_limit`"
-            );
-            return Err(ProviderError::QuotaExceeded { reason });
-        }
+        RetainedMessages::check_size("its transaction", total, topic, budget_bytes)?;
         self.reserved.insert(topic.shared_name(), size);
         self.reserved_bytes = total;
         Ok(())

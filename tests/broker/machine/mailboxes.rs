@@ -475,7 +475,19 @@ fn send_is_rejected_if_its_transaction_would_retain_more_than_the_budget() {
     publish("a", 1).unwrap();
     publish("b", 2).unwrap();
     publish("a", 3).unwrap();
-    assert!(matches!(publish("c", 4), Err(ProviderError::QuotaExceeded { .. })));
+    assert!(matches!(publish("c", 4), Err(ProviderError::InvalidMessage(_))));
+}
+
+#[test]
+fn retained_message_that_exceeds_the_whole_budget_is_not_back_pressure() {
+    let memory_limit = 8 * 25_000;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let sender = harness.connect();
+    let mut message = retained("a", 1);
+    *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; 25_000]));
+    let request = harness.send(sender, message);
+    let error = harness.outcome(request).unwrap().clone().unwrap_err();
+    assert!(!error.is_full() && error.to_string().contains("`broker.memory_limit`"), "{error}");
 }
 
 #[test]

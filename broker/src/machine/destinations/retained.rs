@@ -14,7 +14,7 @@ use std::sync::Arc;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Message, MessageId, Timestamp, Value};
+use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, Value};
 use corriere_store::StoredId;
 use corriere_store::producers::sender;
 
@@ -130,12 +130,31 @@ impl RetainedMessages {
         if self.fits(topic, message, self.budget_bytes) {
             return Ok(());
         }
+        Self::check_size("the message", flagged_size(topic, message), topic, self.budget_bytes)?;
         let reason = format!(
             "cannot retain the message for {topic}: each user can retain {} bytes, an eighth of \
              `broker.memory_limit`, and all users together {USER_BUDGETS} times as much",
             self.budget_bytes
         );
         Err(ProviderError::QuotaExceeded { reason })
+    }
+
+    /// Fails if `subject` alone needs more than the whole budget. Waiting cannot cure that, so the error is not one
+    /// that clients retry as back pressure.
+    pub(crate) fn check_size(
+        subject: &str,
+        bytes: u64,
+        topic: &Destination,
+        budget_bytes: u64,
+    ) -> Result<(), ProviderError> {
+        if bytes <= budget_bytes {
+            return Ok(());
+        }
+        let reason = format!(
+            "cannot retain the message for {topic}: {subject} needs {bytes} bytes, and the limit is {budget_bytes}, \
+             an eighth of `broker.memory_limit`"
+        );
+        Err(MessageError::PropertyValue { name: RETAIN.to_owned(), reason }.into())
     }
 
     /// Returns whether the flagged `message` fits if each user has `budget_bytes`. It always does if it is no larger
