@@ -139,6 +139,7 @@ fn classify(error: &ListenerError) -> CauseKind {
         let client_error = match error.downcast_ref() {
             Some(TemplateError::Client(error)) => Some(error),
             Some(TemplateError::Batch { source, .. }) => Some(&**source),
+            Some(TemplateError::ReplyTimeout { was_accepted: false, .. }) => return CauseKind::Resource,
             _ => error.downcast_ref::<Error>(),
         };
         if client_error.is_some_and(Error::is_back_pressure) {

@@ -36,12 +36,15 @@ pub enum TemplateError {
     #[error("template callback failed: {0}")]
     Callback(#[source] Box<dyn StdError + Send + Sync>),
     /// No reply arrived in time. The responder may still process the request.
-    #[error("no reply from {destination} within {timeout:?} (`reply_timeout`)")]
+    #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", if *.was_accepted { "" } else { ": the broker has not accepted the request" })]
     ReplyTimeout {
         /// The destination of the request.
         destination: Destination,
         /// The reply timeout that elapsed.
         timeout: Duration,
+        /// Whether the broker had accepted the request. If not, the destination is full or the broker is unavailable,
+        /// which does not cost a listener's message a delivery attempt.
+        was_accepted: bool,
     },
     /// The listener that received the request has failed permanently, and will not reply.
     #[error("the responder on {destination} failed: {reason}")]

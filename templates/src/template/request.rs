@@ -104,7 +104,11 @@ impl<D> SendBuilder<'_, D> {
         let mut request = self.prepare(request)?;
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;
-        let timed_out = || TemplateError::ReplyTimeout { destination: destination.clone(), timeout };
+        let timed_out = |was_accepted| TemplateError::ReplyTimeout {
+            destination: destination.clone(),
+            timeout,
+            was_accepted,
+        };
 
         // The send would wait too, but a blocked output of an earlier message must not use up the reply timeout.
         Session::wait_for_earlier_messages().await?;
@@ -114,7 +118,7 @@ impl<D> SendBuilder<'_, D> {
         let closed = replies.closed();
         let mut consumer = replies.consumer();
         let (queue, clock) =
-            tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out())??;
+            tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out(false))??;
         let deadline = clock.steady().saturating_add(timeout.saturating_sub(start.elapsed()));
 
         let (mut registration, reply) = replies.register();
@@ -122,10 +126,12 @@ impl<D> SendBuilder<'_, D> {
         headers.reply_to = Some(queue);
         let caller_id = headers.correlation_id.replace(registration.correlation_id());
         let _awaited = AwaitGuard::register(&destination, &request);
+        let mut was_accepted = false;
         let exchange = async {
             let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;
             let message_id = lease.settle(outcome.map_err(Into::into)).await?;
+            was_accepted = true;
             registration.set_message_id(&message_id);
             tokio::select! {
                 biased;
@@ -137,7 +143,7 @@ impl<D> SendBuilder<'_, D> {
             biased;
             reply = exchange => reply?,
             error = closed => return Err(TemplateError::Client(error)),
-            () = clock.sleep_until_steady(deadline) => return Err(timed_out()),
+            () = clock.sleep_until_steady(deadline) => return Err(timed_out(was_accepted)),
         };
         if let Some(reason) = failure_reason(&reply) {
             return Err(TemplateError::ResponderFailed { destination, reason: reason.to_owned() });
