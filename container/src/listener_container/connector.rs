@@ -7,6 +7,7 @@ use corriere_core::provider::Capabilities;
 use corriere_core::{Connection, Error};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::ContainerSettings;
 use super::connection_source::ConnectionSource;
@@ -26,6 +27,8 @@ pub(super) struct Connector {
     /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
     observed: Mutex<Weak<Connection>>,
     failure: watch::Sender<Option<String>>,
+    /// Cancelled by the first failure that is not an outage.
+    refused: CancellationToken,
 }
 
 impl Connector {
@@ -37,6 +40,7 @@ impl Connector {
             connection: AsyncMutex::new(None),
             observed: Mutex::default(),
             failure: watch::Sender::new(None),
+            refused: CancellationToken::new(),
         }
     }
 
@@ -121,6 +125,11 @@ impl Connector {
         failure.unwrap_or_default()
     }
 
+    #[cfg(feature = "sql")]
+    pub(super) fn refused(&self) -> &CancellationToken {
+        &self.refused
+    }
+
     /// Removes and returns the connection so that the caller can close it. Returns `None` if there is no
     /// connection, a worker is still connecting, or another container still uses the connection.
     pub(super) fn take(&self) -> Option<Connection> {
@@ -133,6 +142,10 @@ impl Connector {
 
     fn report(&self, attempt: u32, error: &Error) {
         self.set_failure(Some(error.to_string()));
+        // A quota counts as a refusal, because it can last while the broker serves everybody else.
+        if error.is_full() || !error.is_back_pressure() {
+            self.refused.cancel();
+        }
         // Log with exponentially decreasing frequency, so that a long outage does not flood the log.
         if attempt.is_power_of_two() {
             let pause = self.backoff.delay(attempt);

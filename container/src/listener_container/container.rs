@@ -217,6 +217,12 @@ impl ListenerContainer {
         self.shared().connector.wait_for_failure().await
     }
 
+    /// Waits until the broker has refused the container's connection or consumer. An outage is not a refusal.
+    #[cfg(feature = "sql")]
+    pub(crate) async fn wait_for_refusal(&self) {
+        self.shared().connector.refused().cancelled().await;
+    }
+
     /// Suspends receiving until the container is resumed. Running handlers continue. Prefetched queue
     /// messages are released to other consumers. A topic subscription stays open, so no messages are missed.
     ///

@@ -2,6 +2,7 @@
 
 pub(crate) mod begin;
 mod driver;
+mod holds;
 pub(crate) mod inbox;
 pub(crate) mod keys;
 mod publish;
@@ -13,8 +14,8 @@ mod withdraw;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use corriere_core::ConnectionFactory;
 use corriere_core::id::ConnectionId;
+use corriere_core::{ConnectionFactory, Destination};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
@@ -24,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use self::begin::BeginWrite;
 pub use self::driver::Driver;
+use self::holds::Holds;
 pub use self::inbox::{Inbox, InboxError, InboxTransaction};
 pub use self::keys::MESSAGE_KEY;
 pub use self::relay::OutboxOptions;
@@ -76,6 +78,7 @@ impl Outbox {
             options,
             wakeup: Notify::new(),
             opened: CancellationToken::new(),
+            holds: Holds::default(),
             stop: CancellationToken::new(),
             last_status: Mutex::default(),
         });
@@ -88,6 +91,18 @@ impl Outbox {
     #[doc(hidden)]
     pub fn open(&self) {
         self.relay.opened.cancel();
+    }
+
+    /// Treats the rows that `listener` would receive from `source` as rejected, until [`Outbox::release_rows_for`].
+    #[doc(hidden)]
+    pub fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
+        self.relay.holds.add(listener, source);
+    }
+
+    /// Lets the rows that were held for `listener` succeed at their next retry.
+    #[doc(hidden)]
+    pub fn release_rows_for(&self, listener: &str) {
+        self.relay.holds.remove(listener);
     }
 
     /// Returns the connection factory that the relay publishes through.

@@ -16,11 +16,17 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
+use super::holds::Holds;
 use super::keys;
 use super::tables::{BatchResult, OutboxRow};
 
 /// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
-pub(super) async fn publish(session: &Session, rows: Vec<OutboxRow>, lease: Duration) -> BatchResult {
+pub(super) async fn publish(
+    session: &Session,
+    rows: Vec<OutboxRow>,
+    holds: &Holds,
+    lease: Duration,
+) -> BatchResult {
     let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
     for row in rows {
         let position = *positions.entry(row.group.clone()).or_insert(groups.len());
@@ -31,6 +37,7 @@ pub(super) async fn publish(session: &Session, rows: Vec<OutboxRow>, lease: Dura
     }
     let batch = Batch {
         session,
+        holds,
         lease,
         start: Instant::now(),
         producers: Mutex::default(),
@@ -42,6 +49,7 @@ pub(super) async fn publish(session: &Session, rows: Vec<OutboxRow>, lease: Dura
 
 struct Batch<'a> {
     session: &'a Session,
+    holds: &'a Holds,
     lease: Duration,
     start: Instant,
     /// One producer per destination, because a full destination blocks all later sends of the same producer.
@@ -67,6 +75,12 @@ impl Batch<'_> {
         let message = decode_message(&row.message.into()).ok_or("the `message` column is corrupt")?;
         let headers = message.headers();
         let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
+        if let Some(listener) = self.holds.listener_for(destination) {
+            self.count_rejection(destination);
+            return Err(format!(
+                "listener `{listener}` cannot subscribe, and would miss this message to {destination}"
+            ));
+        }
         // An expired message is still sent, so that the broker applies its expiry policy.
         let remaining = |lifetime: Duration| lifetime.saturating_sub(row.age).max(Duration::from_millis(1));
         // The message already carries its delivery time, so it needs no delay.
@@ -99,7 +113,11 @@ impl Batch<'_> {
                 format!("the broker did not confirm the send within {limit:?} (half of `outbox_lease`)")
             }
         };
-        *self.result.lock().rejections.entry(keys::bounded(destination.to_string())).or_default() += 1;
+        self.count_rejection(destination);
         Err(error)
+    }
+
+    fn count_rejection(&self, destination: &Destination) {
+        *self.result.lock().rejections.entry(keys::bounded(destination.to_string())).or_default() += 1;
     }
 }

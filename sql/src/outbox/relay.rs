@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::holds::Holds;
 use super::publish::publish;
 use super::tables::{OutboxStatus, Tables};
 use crate::data_source::DataSource;
@@ -45,6 +46,7 @@ pub(super) struct Relay {
     pub(super) wakeup: Notify,
     /// Cancelled when the relay may begin to publish.
     pub(super) opened: CancellationToken,
+    pub(super) holds: Holds,
     pub(super) stop: CancellationToken,
     pub(super) last_status: Mutex<OutboxStatus>,
 }
@@ -103,7 +105,7 @@ impl Relay {
         let skipped = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
         let Some(rows) = self.tables.claim(self.options.lease, skipped).await? else { return Ok(false) };
         let has_rows = !rows.is_empty();
-        let result = publish(&session, rows, self.options.lease).await;
+        let result = publish(&session, rows, &self.holds, self.options.lease).await;
         if let Some((first_id, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_sql::Outbox;
 use corriere_sql::saga::SagaStore;
+use futures_util::future::join_all;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::beans::{Bean, Beans};
@@ -50,23 +51,48 @@ impl Publishers {
     }
 }
 
-/// A row that is published before a new subscription exists would reach nobody.
+/// A row that is published before a new subscription exists would reach nobody. A refusal can last forever, so it holds
+/// back only the rows for that subscription.
 async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) {
+    let mut refused = Vec::new();
     for container in registry.all() {
-        let settings = container.settings();
+        let (listener, settings) = (container.listener().id, container.settings());
         if !settings.is_subscriber() || !outbox.connection_factory().is_same(&settings.factory) {
             continue;
         }
-        if tokio::time::timeout(WARNING_DELAY, container.ready()).await.is_err() {
-            let listener = container.listener().id;
+        if tokio::time::timeout(WARNING_DELAY, is_refused(&container)).await.is_err() {
             tracing::warn!(
                 listener,
-                "the outbox publishes nothing until this listener has subscribed or is stopped"
+                "the outbox publishes nothing until the broker has answered this listener"
             );
-            container.ready().await;
+        }
+        if is_refused(&container).await {
+            tracing::error!(
+                listener,
+                destination = %settings.destination,
+                error = container.status().connection_error,
+                "subscription refused; the outbox keeps its rows until this listener has subscribed or is stopped"
+            );
+            outbox.hold_rows_for(listener, &settings.destination);
+            refused.push(container);
         }
     }
     outbox.open();
+    join_all(refused.iter().map(|container| release_when_subscribed(&outbox, container))).await;
+}
+
+/// Waits for the broker's answer to the subscription of `container`. Returns `false` if it is paused or stopped first.
+async fn is_refused(container: &ListenerContainer) -> bool {
+    tokio::select! {
+        biased;
+        () = container.ready() => false,
+        () = container.wait_for_refusal() => true,
+    }
+}
+
+async fn release_when_subscribed(outbox: &Outbox, container: &ListenerContainer) {
+    container.ready().await;
+    outbox.release_rows_for(container.listener().id);
 }
 
 async fn watch_inputs(stores: Vec<Bean<SagaStore>>, registry: ListenerRegistry) {
