@@ -7,6 +7,7 @@ mod one_queue;
 mod operations;
 mod outages;
 mod remote_broker;
+mod settlement;
 mod tally;
 mod trip;
 

@@ -59,6 +59,24 @@ fn parse_methods(block: &mut ItemImpl) -> Result<Vec<Method>> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn header_that_changes_in_a_stored_copy_cannot_be_the_key() {
+        let item = quote! {
+            impl Order {
+                #[start(queue = "orders")]
+                async fn placed() -> Self {
+                    Self
+                }
+            }
+        };
+        for (header, is_refused) in
+            [("JMSMessageID", true), ("JMSXUserID", true), ("JMSCorrelationID", false)]
+        {
+            let expanded = expand(quote!(header = #header), &item, true).to_string();
+            assert_eq!(expanded.contains("this header changes when the saga"), is_refused, "{expanded}");
+        }
+    }
+
     /// The `ui` tests cannot check this, because they are built with a database.
     #[test]
     fn missing_database_feature_is_the_only_error() {
