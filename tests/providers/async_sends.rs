@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::client::with_session;
 use corriere_core::{
     Clock, ConnectionFactory, DeliveryMode, Destination, Error, Message, SendOptions, Session,
@@ -14,6 +14,7 @@ use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, queue, run_other_tasks};
+use corriere_tests::java::ActiveMq;
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::peer::{Peer, first_deliveries, or_timeout};
@@ -162,4 +163,19 @@ async fn template_returns_an_error_if_the_broker_rejects_a_non_persistent_send()
     to_queue().send(&accepted).await.unwrap();
     let error = or_timeout(to_queue().send_and_receive(&message)).await.unwrap_err();
     assert!(matches!(error, TemplateError::Client(_)), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs ActiveMQ; run `cargo xtask interop`"]
+async fn commit_reports_that_activemq_had_no_space_for_a_send() {
+    let broker = ActiveMq::start_failing_above(50_000);
+    let connection = ConnectionFactory::from_url(broker.url()).unwrap().create_connection().await.unwrap();
+    let (q, session) = (queue("q"), connection.create_session(Transacted).await.unwrap());
+    let message = Message::bytes(vec![0; 60_000]);
+    or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+    or_timeout(session.commit()).await.unwrap();
+
+    or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+    let error = or_timeout(session.commit()).await.unwrap_err();
+    assert!(error.is_full(), "{error}");
 }

@@ -117,6 +117,12 @@ impl ActiveMq {
         Self::launch(command("Broker", &[""; 0]).env("BROKER_SCHEME", "stomp"))
     }
 
+    /// Like [`ActiveMq::start`], but with `sendFailIfNoSpace` and a memory limit of `bytes`.
+    #[must_use]
+    pub fn start_failing_above(bytes: usize) -> Self {
+        Self::launch(command("Broker", &[""; 0]).env("BROKER_FAIL_ABOVE_BYTES", bytes.to_string()))
+    }
+
     fn launch(command: &mut Command) -> Self {
         let mut process = start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();

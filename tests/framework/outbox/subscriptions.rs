@@ -30,12 +30,12 @@ async fn waiting_row_reaches_a_new_subscription(app: TestApp) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_subscription_holds_back_only_its_own_rows() {
     let (directory, broker) = (tempfile::tempdir().unwrap(), broker());
-    let rival = vm_connection(&broker, "?jms.clientID=shop").await;
+    let rival = vm_connection(&broker, "jms.clientID=shop").await;
     let listener =
         ListenerDef::new("echo", async |number: i64| number).topic("news.*").set("send_to", "seen");
     let builder = Application::builder()
         .listeners(listener.set("subscription", "news"))
-        .connection_factory("broker", vm_factory(&broker, "?jms.clientID=shop"))
+        .connection_factory("broker", vm_factory(&broker, "jms.clientID=shop"))
         .set("listener_containers.default.recovery_interval", "10ms")
         .set("data_sources.db.url", format!("sqlite:{}/outbox.db", directory.path().display()));
     let fixture = Fixture::new(builder.start().await.unwrap(), broker).await;

@@ -53,7 +53,7 @@ async fn message_that_waits_for_the_database_keeps_its_place_through_a_stop(app:
     let echo =
         ListenerDef::new("echo", async |number: u32, _: Inbox| number).queue("in").set("send_to", "out");
     let app = app.config("data_sources.db.url = 'sqlite:unused'").listeners(echo.clone()).start().await;
-    app.bean::<sqlx::AnyPool>("db").close().await;
+    app.bean::<AnyPool>("db").close().await;
     app.send("in", &1).await;
     app.settled(echo).await.delayed().times(1);
 

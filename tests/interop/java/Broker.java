@@ -16,6 +16,10 @@ public final class Broker {
         broker.setSchedulerSupport(true);
         broker.setUseJmx(false);
         broker.setUseShutdownHook(false);
+        if (System.getenv("BROKER_FAIL_ABOVE_BYTES") != null) {
+            broker.getSystemUsage().setSendFailIfNoSpace(true);
+            broker.getSystemUsage().getMemoryUsage().setLimit(Long.parseLong(System.getenv("BROKER_FAIL_ABOVE_BYTES")));
+        }
         PolicyMap policies = new PolicyMap();
         policies.setPolicyEntries(List.of(
                 individualDeadLetters("remote.>", "DLQ.", 0),

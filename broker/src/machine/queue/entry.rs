@@ -327,7 +327,11 @@ impl Entry {
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
     pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
-        let not_before = if self.is_due(now.steady) || self.is_backoff { None } else { Some(now.to_wall(self.not_before)) };
+        let not_before = if self.is_due(now.steady) || self.is_backoff {
+            None
+        } else {
+            Some(now.to_wall(self.not_before))
+        };
         DeliveryState {
             failed_deliveries: self.failed_deliveries,
             not_before,

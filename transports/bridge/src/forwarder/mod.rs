@@ -315,7 +315,8 @@ impl<'a> Forwarder<'a> {
     fn forward(&mut self, mut transfer: Transfer<'a>) -> Result<(), Error> {
         let (id, original) = (transfer.dispatch.subscription, transfer.dispatch.message.clone());
         let Some(OpenRoute { route, to, .. }) = self.routes.get(&id) else {
-            let cause = Cause::failure("the bridge's target rejected the message").with_kind(CauseKind::Postponed);
+            let cause =
+                Cause::failure("the bridge's target rejected the message").with_kind(CauseKind::Postponed);
             self.settle(&transfer, AckKind::Redelivered { delay: None, cause });
             return Ok(());
         };

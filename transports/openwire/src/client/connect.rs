@@ -72,8 +72,12 @@ pub(super) async fn open_link(
 }
 
 async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderError> {
-    let mut wire_options =
-        WireFormatOptions { host: Some(address.host.as_str().into()), ..WireFormatOptions::default() };
+    let mut wire_options = WireFormatOptions {
+        host: Some(address.host.as_str().into()),
+        // ActiveMQ sends the cause of a failed commit only together with its stack trace.
+        stack_traces: true,
+        ..WireFormatOptions::default()
+    };
     extensions::announce(&mut wire_options.extra_properties);
     // Writes are already batched, so Nagle's algorithm would only add latency.
     if let Err(error) = stream.set_nodelay(wire_options.tcp_no_delay) {

@@ -45,6 +45,8 @@ pub(super) fn to_provider_error(
     let throwable = exception.unwrap_or_default();
     let kind = throwable.exception();
     let xa_code = throwable.xa_error_code().map_or(XaCode::Unavailable, XaCode::from);
+    let has_full_cause = std::iter::successors(Some(&throwable), |it| it.cause.as_deref())
+        .any(|it| it.exception() == Some(JavaException::ResourceAllocation));
     let Throwable { class, message, .. } = throwable;
     let reason = message.as_deref().unwrap_or("no reason given").to_owned();
     if let RequestContext::Durable { name, client_id, .. } = context
@@ -55,7 +57,7 @@ pub(super) fn to_provider_error(
     if let Some(reason) = reason.strip_prefix(ProviderError::QUOTA_PREFIX) {
         return ProviderError::QuotaExceeded { reason: reason.to_owned() };
     }
-    let is_full = reason.starts_with(FULL_PREFIX);
+    let is_full = has_full_cause || reason.starts_with(FULL_PREFIX);
     match (kind, context) {
         _ if &*class == STOPPED => ProviderError::Stopped { broker: peer.to_owned(), reason },
         (Some(JavaException::Security | JavaException::JmsSecurity), _) => ProviderError::Security { reason },
