@@ -465,7 +465,7 @@ fn only_a_delay_for_back_pressure_ends_with_its_consumer() {
             if closes_first {
                 harness.close(consumer, 1);
             }
-            let cause = Cause { kind, ..Cause::failure("not now") };
+            let cause = Cause::failure("not now").with_kind(kind);
             harness.ack(consumer, 1, 1, AckKind::Redelivered { delay: Some(SECOND), cause });
             harness.close_session(consumer);
 
