@@ -235,3 +235,9 @@ async fn disconnect_rolls_back_the_open_transaction_but_does_not_discard_blocked
         consumer.message(&body(number)).await;
     }
 }
+
+#[tokio::test]
+async fn subscription_may_state_that_it_has_no_pending_limit() {
+    let server = Server::start("stomp", "").await;
+    Peer::stomp(server.url()).await.subscribe("/topic/t\nactivemq.maximumPendingMessageLimit:0").await;
+}

@@ -23,6 +23,7 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         ("SUBSCRIBE\nid:t\ndestination:q\nack:manual", "`client-individual`"),
         ("SUBSCRIBE\nid:t\ndestination:q\nselector:a ==", "invalid selector at column 3"),
         ("SUBSCRIBE\nid:t\ndestination:q\nactivemq.prefetchSize:0", "1 to 32767"),
+        ("SUBSCRIBE\nid:t\ndestination:q\nactivemq.maximumPendingMessageLimit:1", "`pending_limit`"),
         ("SUBSCRIBE\nid:t\ndestination:q\nactivemq.prefetchsize:1", "did you mean `activemq.prefetchSize`"),
         ("SUBSCRIBE\nid:t\ndestination:/topic/t\nactivemq.subscriptionName:d", "`client-id` header"),
         ("SUBSCRIBE\ndestination:q", "requires the `id` header"),

@@ -70,8 +70,11 @@ impl FrameDecoder {
     fn scan_headers(&mut self, buffer: &mut BytesMut) -> Result<Option<usize>> {
         let Progress { scanned, line_offset, body_offset, content_length } = &mut self.progress;
         if *line_offset == 0 {
-            let heartbeats = buffer.iter().take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
-            buffer.advance(heartbeats);
+            skip_separators(buffer);
+            if buffer[..] == [0] {
+                // The next byte tells a separator from the start of another protocol.
+                return Ok(None);
+            }
             check_command(buffer)?;
         }
         while body_offset.is_none() {
@@ -97,6 +100,13 @@ impl FrameDecoder {
             }
         }
         Ok(*body_offset)
+    }
+}
+
+/// Skips heartbeats, and the surplus NUL and newline with which ActiveMQ-CPP ends a text that includes its terminator.
+fn skip_separators(buffer: &mut BytesMut) {
+    while matches!(buffer[..], [b'\n' | b'\r', ..] | [0, b'\n', ..]) {
+        buffer.advance(1);
     }
 }
 

@@ -39,3 +39,8 @@ fn body_ends_at_the_first_nul_unless_the_frame_has_a_content_length_header() {
     let raw = decode(b"SEND\ncontent-length:3\ncontent-length:1\n\na\0b\0");
     assert_eq!(raw.parse(Version::V1_2).unwrap().body, b"a\0b");
 }
+
+#[test]
+fn surplus_nul_after_a_frame_is_skipped() {
+    assert_eq!(decode(b"\0\nSEND\n\na\0").parse(Version::V1_0).unwrap().body, b"a");
+}

@@ -28,6 +28,8 @@ const DURABLE_NAME: &str = "activemq.subscriptionName";
 const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
 /// A header that is accepted but ignored. It only affects threading inside ActiveMQ.
 const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
+/// A header that ActiveMQ-CPP always sends. Only zero is accepted, which means no limit.
+const PENDING_LIMIT: &str = "activemq.maximumPendingMessageLimit";
 const EXTENSIONS: &[&str] = &[
     PREFETCH,
     EXCLUSIVE,
@@ -37,6 +39,7 @@ const EXTENSIONS: &[&str] = &[
     DURABLE_NAME,
     LEGACY_DURABLE_NAME,
     DISPATCH_ASYNC,
+    PENDING_LIMIT,
 ];
 
 /// Returns the name by which the client identifies a subscription: the frame's `id` header or, failing that,
@@ -63,6 +66,11 @@ pub(super) fn translate(
     {
         let hint = did_you_mean(nearest(&excerpt(name), EXTENSIONS.iter().copied()));
         return Err(Error::new(format!("the `{}` header is not supported{hint}", excerpt(name))));
+    }
+    if let Some(limit) = frame.get(PENDING_LIMIT)
+        && limit != "0"
+    {
+        return Err(MappingError::value(PENDING_LIMIT, limit, "0; set `pending_limit` in a policy").into());
     }
     let mode = match frame.get("ack").unwrap_or("auto") {
         "auto" => Mode::Auto,
