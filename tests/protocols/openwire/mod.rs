@@ -7,6 +7,7 @@ mod browsing;
 mod client_extensions;
 mod connection_limits;
 mod connections;
+mod cpp_client;
 mod disconnect;
 mod durable;
 mod errors;

@@ -178,6 +178,7 @@ impl Peer {
             let correlation_id = match &structure {
                 Structure::Response(response) => Some(response.correlation_id),
                 Structure::ExceptionResponse(response) => Some(response.correlation_id),
+                Structure::IntegerResponse(response) => Some(response.correlation_id),
                 Structure::DataArrayResponse(response) => Some(response.correlation_id),
                 _ => None,
             };

@@ -1,18 +1,39 @@
-//! The differences between a Corriere peer and a standard OpenWire peer.
+//! The differences between a Corriere peer, ActiveMQ-CPP and a standard OpenWire peer.
 
-use crate::codec::primitive::PrimitiveMap;
+use crate::codec::primitive::{Primitive, PrimitiveMap};
 use crate::extensions;
 
-/// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`].
+/// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`], or
+/// one peculiarity of ActiveMQ-CPP.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
     is_corriere: bool,
+    is_cpp: bool,
 }
 
 impl Dialect {
     /// Returns the dialect that the peer's wire format properties advertise.
     pub(crate) fn of(properties: &PrimitiveMap) -> Self {
-        Self { is_corriere: extensions::is_supported_by(properties) }
+        Self {
+            is_corriere: extensions::is_supported_by(properties),
+            is_cpp: properties.get("PlatformDetails") == Some(&Primitive::from("C++")),
+        }
+    }
+
+    /// Returns whether the client encodes strings and chars as C++ holds them, and not as Java does.
+    pub(crate) fn has_cpp_values(self) -> bool {
+        self.is_cpp
+    }
+
+    /// Returns whether the client sends `CommitOnePhase` for a prepared XA branch too.
+    pub(crate) fn omits_commit_phase(self) -> bool {
+        self.is_cpp
+    }
+
+    /// Returns whether a closing client deletes its temporary destinations without reporting that it has closed their
+    /// consumers. The client itself refuses to delete a destination that is in use.
+    pub(crate) fn deletes_temporaries_first(self) -> bool {
+        self.is_cpp
     }
 
     /// Returns whether the client releases failed messages to the broker, which starts a new epoch. Otherwise

@@ -50,6 +50,8 @@ pub(super) enum PendingAction {
     /// Responds to an XA request. `joined` is set if the request is a `Begin` that added the branch to this
     /// connection. The branch is removed again if the request fails.
     Xa { joined: Option<TransactionId>, responder: Responder },
+    /// Continues the XA commit of a client that does not say whether the branch is prepared.
+    SecondPhaseTried { transaction: TransactionId, responder: Responder },
     /// Runs when the provider has dispatched all available messages in response to a drain request. If the
     /// client is still waiting, sends an empty `MessageDispatch` to signal that there are no more messages.
     Drained { subscription: SubscriptionId },

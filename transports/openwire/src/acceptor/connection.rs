@@ -464,6 +464,9 @@ impl Connection {
             PendingAction::Xa { joined, responder } => {
                 self.on_xa_response(joined.as_ref(), responder, outcome.map(|()| confirmation));
             }
+            PendingAction::SecondPhaseTried { transaction, responder } => {
+                self.on_second_phase_tried(transaction, responder, outcome.map(|()| confirmation));
+            }
             PendingAction::SubscriptionsListed(responder) => {
                 if let Confirmation::Subscriptions(subscriptions) = confirmation {
                     self.send_subscriptions(&subscriptions);

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::advisories::{Advisory, AdvisoryConsumers, SharedTemporaries};
 use super::consumer_info::{durable_name, prefetch};
+use super::cpp_values::{self, Direction};
 use super::pulls::{CreditAction, Grants, Pulls};
 use super::unacked::UnackedDeliveries;
 use super::undeliverable_log::UndeliverableLog;
@@ -418,6 +419,9 @@ impl Delivery {
         let Dispatch { message, delivery_count, epoch, is_last_attempt, .. } = &self.dispatch;
         let redeliveries = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
         let mut message = wire::Message::for_peer(message, dialect.keeps_amqp_sections())?;
+        if dialect.has_cpp_values() {
+            cpp_values::translate(&mut message, Direction::ToCpp);
+        }
         message.redelivery_counter = redeliveries;
         message.droppable = *is_last_attempt && dialect.has_broker_redelivery();
         message.original_destination = self.dispatch.message.previous_destination().as_ref().map(Into::into);

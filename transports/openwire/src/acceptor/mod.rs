@@ -24,6 +24,7 @@ mod cluster;
 mod confirmations;
 mod connection;
 mod consumer_info;
+mod cpp_values;
 mod deliveries;
 mod exceptions;
 mod handlers;

@@ -9,6 +9,7 @@ use corriere_core::provider::{Command, SendMessage};
 use corriere_net::driver::{Cost, SMALL_FRAME_BYTES};
 
 use super::{Connection, PendingAction, Rejection, Responder};
+use crate::acceptor::cpp_values::{self, Direction};
 use crate::acceptor::inflating::InflatingSend;
 use crate::acceptor::lost_sends::SendInfo;
 use crate::codec::conversion::{ConversionError, ConversionLimits, Inflater};
@@ -142,10 +143,15 @@ impl Connection {
         inflated: Option<Bytes>,
     ) -> Result<corriere_core::Message, Rejection> {
         let source_bytes = self.frame_bytes.max(inflated.as_ref().map_or(0, Bytes::len));
-        let decoded = match inflated {
-            None => message.to_core(self.conversion_limits())?,
-            content => wire::Message { content, compressed: false, ..message.clone() }
-                .to_core(self.conversion_limits())?,
+        let decoded = if inflated.is_none() && !self.dialect.has_cpp_values() {
+            message.to_core(self.conversion_limits())?
+        } else {
+            let content = inflated.or_else(|| message.content.clone());
+            let mut plain = wire::Message { content, compressed: false, ..message.clone() };
+            if self.dialect.has_cpp_values() {
+                cpp_values::translate(&mut plain, Direction::FromCpp);
+            }
+            plain.to_core(self.conversion_limits())?
         };
         // A large byte array is a slice that keeps its whole source alive, but only the slice is charged.
         let size = decoded.size();

@@ -4,6 +4,7 @@
 use corriere_core::provider::Command;
 
 use super::{Connection, PendingAction, Rejection, Responder};
+use crate::acceptor::unacked::LAST_DELIVERED_UNKNOWN;
 use crate::codec::structures::{self as wire, DestinationOperation, JavaException};
 
 impl Connection {
@@ -35,8 +36,24 @@ impl Connection {
         self.check_owner(wire_destination.owner().unwrap_or_default(), &destination.to_string())?;
         let command = match info.operation_type {
             DestinationOperation::Add => Command::CreateTemporary { destination },
-            DestinationOperation::Remove => Command::DeleteTemporary { destination },
+            DestinationOperation::Remove => {
+                if self.dialect.deletes_temporaries_first() {
+                    self.close_consumers_of(wire_destination)?;
+                }
+                Command::DeleteTemporary { destination }
+            }
         };
         self.submit(command, PendingAction::Respond(responder))
+    }
+
+    fn close_consumers_of(&mut self, destination: &wire::Destination) -> Result<(), Rejection> {
+        let state = self.deliveries.lock();
+        let attached = state.consumers.values().filter(|it| it.destination.as_ref() == Some(destination));
+        let ids: Vec<_> = attached.map(|consumer| consumer.id.clone()).collect();
+        drop(state);
+        for id in ids {
+            self.close_consumer(&id, LAST_DELIVERED_UNKNOWN, Responder::none())?;
+        }
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use corriere_core::TransactionId;
 use corriere_core::provider::{AcceptorCommand, Command, Confirmation, ProviderError};
+use corriere_core::xa::XaCode;
 
 use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
@@ -94,6 +95,10 @@ impl Connection {
         transaction: TransactionId,
         responder: Responder,
     ) -> Result<(), Rejection> {
+        if operation == TransactionOperation::CommitOnePhase && self.dialect.omits_commit_phase() {
+            let command = Command::Commit { transaction: transaction.clone(), one_phase: false };
+            return self.submit(command, PendingAction::SecondPhaseTried { transaction, responder });
+        }
         let is_joining = operation == TransactionOperation::Begin && self.transactions.begin(&transaction);
         let joined = is_joining.then(|| transaction.clone());
         let command = match operation {
@@ -107,6 +112,22 @@ impl Connection {
             TransactionOperation::Recover => Command::Recover,
         };
         self.submit(command, PendingAction::Xa { joined, responder })
+    }
+
+    /// Commits a branch in one phase if the provider has found that it is not prepared.
+    pub(crate) fn on_second_phase_tried(
+        &mut self,
+        transaction: TransactionId,
+        responder: Responder,
+        outcome: Result<Confirmation, ProviderError>,
+    ) {
+        if !matches!(outcome, Err(ProviderError::Xa { code: XaCode::Protocol, .. })) {
+            return self.on_xa_response(None, responder, outcome);
+        }
+        let command = Command::Commit { transaction, one_phase: true };
+        if let Err(rejection) = self.submit(command, PendingAction::Xa { joined: None, responder }) {
+            self.respond_error(responder, rejection);
+        }
     }
 
     pub(crate) fn on_xa_response(
