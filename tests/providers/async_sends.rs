@@ -172,10 +172,10 @@ async fn commit_reports_that_activemq_had_no_space_for_a_send() {
     let connection = ConnectionFactory::from_url(broker.url()).unwrap().create_connection().await.unwrap();
     let (q, session) = (queue("q"), connection.create_session(Transacted).await.unwrap());
     let message = Message::bytes(vec![0; 60_000]);
-    or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+    or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
     or_timeout(session.commit()).await.unwrap();
 
-    or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+    or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
     let error = or_timeout(session.commit()).await.unwrap_err();
     assert!(error.is_full(), "{error}");
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
-use corriere_core::{AcknowledgeMode, Delivery, Error, SendOptions};
+use corriere_core::{AcknowledgeMode, Delivery, Error};
 use corriere_templates::{ConversionError, TemplateError, requests};
 
 use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use corriere_core::{Error, Message, MessageId, SendOptions, Session};
+use corriere_core::{Error, Message, MessageId, Session};
 use serde::Serialize;
 use tokio::sync::oneshot;
 

@@ -1,6 +1,6 @@
 //! The template's request/reply operations.
 
-use corriere_core::{Message, SendOptions, Session};
+use corriere_core::{Message, Session};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
