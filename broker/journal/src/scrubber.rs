@@ -2,7 +2,7 @@
 //!
 //! A pass verifies the messages, the index pages and the checkpoint. It pins no file, so a record can be consumed or
 //! relocated, and its segment reused, while it is read. A failed read therefore counts only if the index still refers
-//! to that location afterwards.
+//! to that location afterwards. It must also fail twice, because an I/O error can be transient.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ const BURST_BYTES: u64 = 256 << 10;
 /// The pause after a pass, as a multiple of its duration. A large backlog would otherwise be read without a break.
 const PAUSE_FACTOR: u32 = 9;
 const ENTRIES_PER_LOCK: usize = 1_024;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(crate) struct Scrubber {
@@ -156,7 +157,12 @@ impl Pass<'_> {
         let Scrubber { index: shared, segments, .. } = self.scrubber;
         let Some(page) = shared.lock_current().index.page(key) else { return Ok(()) };
         self.pace(page.length.into())?;
-        match page.read_uncached(key, segments) {
+        let mut read = page.read_uncached(key, segments);
+        if read.is_err() {
+            self.prepare_retry()?;
+            read = page.read_uncached(key, segments);
+        }
+        match read {
             Ok(entries) => self.verify_messages(&entries),
             Err(error) => {
                 let current = shared.lock_current().index.page(key);
@@ -173,13 +179,32 @@ impl Pass<'_> {
         for recipients in entries.chunk_by(|(_, left), (_, right)| left.lsn == right.lsn) {
             let (first, reference) = &recipients[0];
             self.pace(reference.large.map_or(reference.length.into(), |_| reference.size))?;
+            if self.read_message(*first, reference).is_ok()
+                || !recipients.iter().any(|(stored, reference)| self.is_current(*stored, reference))
+            {
+                continue;
+            }
+            self.prepare_retry()?;
             let Err(error) = self.read_message(*first, reference) else { continue };
             for (stored, reference) in recipients {
-                let current = self.scrubber.index.lock_current().index.locate(*stored);
-                if matches!(current, Ok(Some(current)) if current.lsn == reference.lsn) {
+                if self.is_current(*stored, reference) {
                     self.report(&error, reference.queue, 1)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn is_current(&self, stored: StoredId, reference: &Reference) -> bool {
+        let current = self.scrubber.index.lock_current().index.locate(stored);
+        matches!(current, Ok(Some(current)) if current.lsn == reference.lsn)
+    }
+
+    /// Closes the segment, and lets a transient error pass. A pass that has found damage does not wait again.
+    fn prepare_retry(&mut self) -> Result<(), Interrupted> {
+        self.open = None;
+        if self.found.damage.is_none() {
+            self.scrubber.pause(RETRY_PAUSE)?;
         }
         Ok(())
     }
@@ -209,23 +234,37 @@ impl Pass<'_> {
     }
 
     fn verify_checkpoint(&mut self, checkpointer: &Mutex<Checkpointer>) -> Result<(), Interrupted> {
+        if self.find_checkpoint_damage(checkpointer)?.is_none() {
+            return Ok(());
+        }
+        self.prepare_retry()?;
+        if let Some(reason) = self.find_checkpoint_damage(checkpointer)? {
+            let path = self.scrubber.checkpoint_path.display();
+            self.found.damage.get_or_insert(format!("{path}: {reason}"));
+        }
+        Ok(())
+    }
+
+    fn find_checkpoint_damage(
+        &mut self,
+        checkpointer: &Mutex<Checkpointer>,
+    ) -> Result<Option<String>, Interrupted> {
         let (contents, expected) = {
             let checkpointer = checkpointer.lock();
             // On a full disk, the file lags until a write succeeds.
             if checkpointer.checkpoint.has_unwritten() {
-                return Ok(());
+                return Ok(None);
             }
             (checkpointer.checkpoint.contents(), checkpointer.position)
         };
         let bytes = contents.as_ref().map_or(0, Vec::len);
         let reason = match contents.map_err(Into::into).and_then(Scratch::verify) {
-            Ok(position) if position == expected => return self.pace(bytes as u64),
+            Ok(position) if position == expected => return self.pace(bytes as u64).map(|()| None),
             // redb falls back to the previous transaction if the last one is corrupt.
             Ok(_) => "the last checkpoint is unreadable".to_owned(),
             Err(error) => error.to_string(),
         };
-        self.found.damage.get_or_insert(format!("{}: {reason}", self.scrubber.checkpoint_path.display()));
-        Ok(())
+        Ok(Some(reason))
     }
 
     /// Records that `count` messages of the queue or subscription with the number `owner` cannot be read.
