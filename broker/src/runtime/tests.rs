@@ -69,8 +69,8 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     let headers = message.headers_mut();
     headers.destination = Some(Destination::queue(queue).unwrap());
     headers.message_id = Some(MessageId { producer: queue.into(), sequence: 1 });
-    headers.timestamp = runtime.now().wall;
-    headers.expiration = expires_in.map(|milliseconds| Timestamp(runtime.now().wall.0 + milliseconds));
+    headers.timestamp = runtime.now().wall();
+    headers.expiration = expires_in.map(|milliseconds| Timestamp(runtime.now().wall().0 + milliseconds));
     let message = Arc::new(message);
     Command::Send(SendMessage { producer: ProducerId(1), message, transaction: None, timeout: None })
 }
