@@ -56,6 +56,8 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
                     description: #description,
                     keys: <#ty as crate::table::Table>::KEYS,
                 };
+                #[cfg(all(windows, target_env = "gnu"))]
+                inventory::submit!(crate::schema::LinkerRoot { _schema: &SCHEMA });
             };
         });
     }

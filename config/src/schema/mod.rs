@@ -20,6 +20,16 @@ use linkme::distributed_slice;
 #[distributed_slice]
 pub static TABLES: [TableSchema];
 
+/// A reference that keeps a schema in [`TABLES`]. The GNU linker for Windows discards the elements that nothing
+/// refers to (<https://github.com/dtolnay/linkme/issues/25>), but keeps the registrations of `inventory`.
+#[cfg(all(windows, target_env = "gnu"))]
+pub(crate) struct LinkerRoot {
+    pub(crate) _schema: &'static TableSchema,
+}
+
+#[cfg(all(windows, target_env = "gnu"))]
+inventory::collect!(LinkerRoot);
+
 /// The schema of a top-level table.
 #[derive(Debug)]
 pub struct TableSchema {
