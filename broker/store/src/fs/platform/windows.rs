@@ -94,6 +94,9 @@ pub(crate) struct PathCheck {}
 
 impl PathCheck {
     pub(crate) fn is_at(&self, file: &File, path: &Path) -> io::Result<bool> {
-        Ok(identity(path)? == identity_of(file)?)
+        // The volumes are not compared, because Wine loses the volume of an open file when it is renamed.
+        let (_, existing) = identity(path)?;
+        let (_, this) = identity_of(file)?;
+        Ok(existing == this)
     }
 }
