@@ -27,7 +27,7 @@ pub(super) struct Health {
     /// Whether this node leads, but its outstanding entries have stopped advancing.
     pub(super) is_stalled: bool,
     /// The number of entries that a member must have to count as caught up.
-    expected_entries: u64,
+    pub(super) expected_entries: u64,
     /// This node's condition according to its leader.
     reported: Condition,
 }
@@ -36,9 +36,8 @@ pub(super) fn status(context: &Context, running: &Running) -> ClusterStatus {
     let (view, health) = (running.view(), running.health.lock());
     let is_leader = view.has_majority() && !health.is_stalled;
     let mut status = view.status(&context.options.name, is_leader, health.expected_entries);
-    if is_leader {
-        status.condition = status.condition_of(&status.node);
-    } else if context.knows_leader(&view) {
+    // A leader's condition depends on the findings of damage, which the caller adds.
+    if !is_leader && context.knows_leader(&view) {
         // Until its first snapshot, a node does not know the address of the leader that reaches it.
         status.condition = if status.members.is_empty() { Condition::CatchingUp } else { health.reported };
     }

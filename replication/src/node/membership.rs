@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::{ChangeMembers, LogIdOptionExt};
 use tokio::time::{sleep, timeout};
@@ -14,11 +14,13 @@ use tokio::time::{sleep, timeout};
 use super::{Context, Running, TICK};
 use crate::network::{Change, Reply};
 use crate::status::View;
-use crate::types::{NodeId, random_id};
+use crate::types::{NodeId, Proposal, random_id};
 use crate::{Error, Member};
 
 /// The number of election timeouts that a change may take.
 const CHANGE_TIMEOUTS: u32 = 10;
+/// The time that the remaining members get to store an entry before a repair.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Members = ChangeMembers<NodeId, Member>;
 
@@ -44,7 +46,7 @@ pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
             tracing::info!("member `{name}` has joined as a learner");
             Ok(())
         }
-        Change::Repair(name) => permit_repair(running, &view, &name, &mut last_repair),
+        Change::Repair(name) => permit_repair(running, &view, &name, &mut last_repair).await,
         Change::Add(member) => {
             if let Some((_, used)) =
                 membership.nodes().find(|(_, it)| it.name == member.name || it.address == member.address)
@@ -70,7 +72,12 @@ pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
 }
 
 /// Lets the member `name` give up its data, if the cluster can do without it and is rebuilding no other member.
-fn permit_repair(running: &Running, view: &View, name: &str, last: &mut Option<RepairPermit>) -> Reply<()> {
+async fn permit_repair(
+    running: &Running,
+    view: &View,
+    name: &str,
+    last: &mut Option<RepairPermit>,
+) -> Reply<()> {
     let (membership, (_, voters, _)) = (&view.metrics.membership_config, find(view, name)?);
     if running.storage.damage().is_some() {
         return Err("the leader's data is damaged too".to_owned());
@@ -83,13 +90,39 @@ fn permit_repair(running: &Running, view: &View, name: &str, last: &mut Option<R
             return Err(format!("member `{}` must catch up first", other.name));
         }
     }
-    let remaining =
-        membership.voter_ids().filter(|id| !voters.contains(id) && view.is_up(*id) && view.matched(*id) > 0);
-    if 2 * remaining.count() <= membership.voter_ids().count() {
-        return Err(format!("without member `{name}`, the members that respond are not a majority"));
+    // This check keeps repeated requests from filling the log while a member is behind.
+    let expected_entries = running.health.lock().expected_entries.max(1);
+    if !is_stored_without(view, &voters, expected_entries) {
+        return Err(format!("without member `{name}`, the members that have caught up are not a majority"));
     }
+    let Ok(probed) = timeout(PROBE_TIMEOUT, Box::pin(probe_without(running, &voters))).await else {
+        return Err(format!(
+            "without member `{name}`, the members that store new entries are not a majority"
+        ));
+    };
+    probed?;
     *last = voters.first().map(|&voter| RepairPermit { voter, granted: Instant::now() });
     Ok(())
+}
+
+/// Writes an empty entry, and waits until a majority has it without `excluded`. In an idle cluster, nothing else
+/// reveals a member that answers heartbeats but stores nothing.
+async fn probe_without(running: &Running, excluded: &BTreeSet<NodeId>) -> Reply<()> {
+    let written = running.raft.client_write(Proposal::default()).await.map_err(|error| error.to_string())?;
+    let entries = written.log_id.index + 1;
+    while !is_stored_without(&running.view(), excluded, entries) {
+        sleep(TICK).await;
+    }
+    Ok(())
+}
+
+/// Returns whether a majority of the voters is up and has `entries`, even without `excluded`.
+fn is_stored_without(view: &View, excluded: &BTreeSet<NodeId>, entries: u64) -> bool {
+    let membership = &view.metrics.membership_config;
+    let remaining = membership
+        .voter_ids()
+        .filter(|id| !excluded.contains(id) && view.is_up(*id) && view.matched(*id) >= entries);
+    2 * remaining.count() > membership.voter_ids().count()
 }
 
 /// Returns the member `name`, which must not be the leader, with the ids of its voters and of its learners.

@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,8 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of election timeouts for which a damaged node waits for the others to elect a leader.
 const LEADERLESS_TIMEOUTS: u32 = 20;
+/// The number of segments that the two journals of an empty member preallocate.
+const EMPTY_MEMBER_SEGMENTS: u64 = 6;
 const POSTPONED: &str = "cannot repair this member yet";
 
 /// What a node knows about damage, apart from what its open journals report.
@@ -117,6 +120,8 @@ pub(super) async fn watch_scrubbing(context: &Context, running: &Running) -> Res
             if let Err(problem) = hand_over(context, running).await {
                 context.warnings.log(POSTPONED, &problem);
             }
+        } else if let Err(problem) = check_space(context, running).await {
+            context.warnings.log(POSTPONED, &problem);
         } else if let Some(leader) = find_leader(context).await {
             match ask_permission(context, &leader).await {
                 Ok(()) => return Err(Error::damaged(&context.journal.directory, reason)),
@@ -124,6 +129,32 @@ pub(super) async fn watch_scrubbing(context: &Context, running: &Running) -> Res
             }
         }
     }
+}
+
+/// Fails if a copy of the messages does not fit beside the damaged files. The member would stay a learner forever.
+async fn check_space(context: &Context, running: &Running) -> Reply<()> {
+    let used = running.storage.machine.journal().used_bytes();
+    let needed = used + EMPTY_MEMBER_SEGMENTS * context.journal.max_file_length;
+    let directory = context.journal.directory.clone();
+    match blocking(move || free_bytes(&directory)).await {
+        Some(free) if free < needed => Err(format!(
+            "a copy of the leader's data does not fit in {}; free some disk space or consume messages",
+            context.journal.directory.display()
+        )),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(unix)]
+fn free_bytes(directory: &Path) -> Option<u64> {
+    let space = nix::sys::statvfs::statvfs(directory).ok()?;
+    // The widths of these types depend on the platform.
+    u64::try_from(u128::from(space.blocks_available()) * u128::from(space.fragment_size())).ok()
+}
+
+#[cfg(not(unix))]
+fn free_bytes(_: &Path) -> Option<u64> {
+    None
 }
 
 /// Keeps counting the directories that were set aside, so that their alert ends when an operator deletes them.

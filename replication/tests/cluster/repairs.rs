@@ -92,6 +92,23 @@ fn scrubbing_repairs_a_leader_and_a_follower_one_after_the_other() {
 }
 
 #[test]
+fn repair_waits_while_another_member_answers_heartbeats_but_stores_nothing() {
+    let (mut cluster, mut clients, archived) = started(Cluster::new("postponed", 3), OFTEN);
+    let leader = cluster.settle();
+    let (victim, stuck) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.machines[stuck].files.stall(|| {
+        cluster.directory(victim).corrupt_message(archived);
+        wait_until("the damage is found", || cluster.status(victim).integrity.damage.is_some());
+        // Too short a time could only hide a fault.
+        std::thread::sleep(2 * cluster.options.election_timeout);
+        assert_eq!(cluster.status(victim).integrity.set_aside, 0);
+        serve(&mut clients);
+    });
+    repair_reason(&cluster, victim);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
 fn leader_whose_snapshot_is_corrupt_hands_over_and_votes_until_the_copy_is_made() {
     let mut cluster = Cluster::new("source", 3);
     // After an election that the test has not asked for, an intact member would send the snapshot.
