@@ -30,7 +30,7 @@ pub(super) struct RepairPermit {
     granted: Instant,
 }
 
-pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
+pub(super) async fn apply(context: &Context, running: &Running, change: Change) -> Reply<()> {
     let mut last_repair = running.changing.lock().await;
     let view = running.view();
     if !view.has_majority() {
@@ -67,7 +67,7 @@ pub(super) async fn apply(running: &Running, change: Change) -> Reply<()> {
             )
             .await
         }
-        Change::Transfer(name) => transfer(running, name.as_deref()).await,
+        Change::Transfer(name) => transfer(context, running, name.as_deref()).await,
     }
 }
 
@@ -148,19 +148,27 @@ async fn commit(running: &Running, change: Members) -> Reply<()> {
     }
 }
 
-/// Hands leadership to the voter `name`, or else to the most up-to-date voter, and waits until it leads.
-pub(super) async fn transfer(running: &Running, name: Option<&str>) -> Reply<()> {
+/// Hands leadership to the voter `name`, or else to the most up-to-date voter, and waits until it leads. A voter
+/// with known damage is the last choice.
+pub(super) async fn transfer(context: &Context, running: &Running, name: Option<&str>) -> Reply<()> {
     let view = running.view();
     let (membership, this) = (&view.metrics.membership_config, view.metrics.id);
     let is_wanted = |id: NodeId| match name {
         Some(name) => membership.get_node(&id).is_some_and(|member| member.name == name),
         None => id != this,
     };
+    let members = context.status().members;
+    let is_intact = |id: NodeId| {
+        membership
+            .get_node(&id)
+            .is_some_and(|member| members.iter().any(|it| it.name == member.name && !it.is_damaged))
+    };
     let candidates = membership.voter_ids().filter(|id| is_wanted(*id) && view.is_up(*id));
-    let target = candidates.max_by_key(|id| view.matched(*id)).ok_or_else(|| match name {
-        Some(name) => format!("`{name}` is not a follower that responds"),
-        None => "no follower responds".to_owned(),
-    })?;
+    let target =
+        candidates.max_by_key(|id| (is_intact(*id), view.matched(*id))).ok_or_else(|| match name {
+            Some(name) => format!("`{name}` is not a follower that responds"),
+            None => "no follower responds".to_owned(),
+        })?;
     if target == this {
         return Ok(());
     }

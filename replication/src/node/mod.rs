@@ -273,7 +273,7 @@ impl Context {
             if let Some(running) = self.running.get() {
                 running.raft.runtime_config().elect(false);
                 if running.view().has_majority()
-                    && let Err(reason) = membership::transfer(running, None).await
+                    && let Err(reason) = membership::transfer(self, running, None).await
                 {
                     tracing::info!("stopping without handing over leadership: {reason}");
                 }

@@ -182,7 +182,7 @@ async fn hand_over(context: &Context, running: &Running) -> Reply<()> {
                 "handing leadership to member `{}`, because this member's data is damaged",
                 member.name
             );
-            return membership::apply(running, Change::Transfer(Some(member.name))).await;
+            return membership::apply(context, running, Change::Transfer(Some(member.name))).await;
         }
     }
     Err("no follower with intact data can take over".to_owned())

@@ -184,7 +184,7 @@ impl Caller {
             (Request::Report, _) => self.reply(context.report().ok_or(NOT_RUNNING)).await,
             (Request::Change(change), Some(running)) => {
                 let result = match self.credentials.check_change(running, &change) {
-                    Ok(()) => membership::apply(running, change).await,
+                    Ok(()) => membership::apply(context, running, change).await,
                     Err(reason) => Err(reason),
                 };
                 self.reply(result).await
