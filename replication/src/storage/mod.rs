@@ -54,6 +54,7 @@ impl Storage {
         failure: &Failure,
     ) -> Result<Self, Error> {
         let storage = Self::open_journals(files, options, failure).await?;
+        storage.check_version()?;
         storage.check().await?;
         storage.check_log_length()?;
         Ok(storage)
@@ -84,6 +85,19 @@ impl Storage {
         let storage = Self { log, machine: Machine::open(files, options, failure.clone()).await? };
         storage.finish_founding().await.map_err(Error::io)?;
         Ok(storage)
+    }
+
+    /// Refuses entries that were applied without a hash, because intact members would contradict each other.
+    fn check_version(&self) -> Result<(), Error> {
+        let summary = self.machine.summary();
+        if summary.applied.is_some() && summary.history.recent.is_empty() {
+            return Err(Error::Options(format!(
+                "{} was written with version 1 of the replication protocol; run `corriere cluster promote` on the \
+                 member that led last, and start the others with empty directories",
+                self.machine.options().directory.display()
+            )));
+        }
+        Ok(())
     }
 
     async fn check(&self) -> Result<(), Error> {
