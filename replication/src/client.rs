@@ -50,7 +50,9 @@ impl ClusterClient {
                 // A member that has just restarted knows better than the leader that it has not caught up.
                 status.condition = match best.status.condition {
                     own @ (Condition::NoLeader | Condition::CatchingUp) => own,
-                    Condition::Degraded | Condition::Complete => status.condition_of(&best.status.node),
+                    Condition::Degraded | Condition::TooSmall | Condition::Complete => {
+                        status.condition_of(&best.status.node)
+                    }
                 };
                 status
             }

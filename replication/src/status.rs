@@ -60,6 +60,8 @@ impl ClusterStatus {
             Condition::CatchingUp
         } else if !self.members.iter().all(|member| member.is_caught_up && !member.is_damaged) {
             Condition::Degraded
+        } else if self.members.len() < 3 {
+            Condition::TooSmall
         } else {
             Condition::Complete
         }
@@ -77,7 +79,9 @@ pub enum Condition {
     CatchingUp,
     /// The member has caught up, but another one has not, or some member is damaged.
     Degraded,
-    /// All members have caught up. If there are at least three, the cluster continues without any one of them.
+    /// All members have caught up, but there are fewer than three, so the cluster needs each of them.
+    TooSmall,
+    /// All members have caught up, and the cluster continues without any one of them.
     Complete,
 }
 

@@ -23,7 +23,7 @@ use crate::terminal::Terminal;
 
 const AFTER_HELP: &str = "\
 Exit codes: 0 on success, 1 if the command ran but its result is incomplete (for example, no message arrived or
-the store is corrupt), 2 on any other error, 3 if `cluster status` finds that another member has not caught up.";
+the store is corrupt), 2 on any other error, 3 if `cluster status` finds that the cluster cannot spare a member.";
 
 /// Run and operate a Corriere message broker.
 #[derive(Debug, Parser)]

@@ -118,8 +118,10 @@ impl Health {
         };
         let problem = if state.has_leader { "catching up" } else { "no contact with a working leader" };
         let member = check(state.is_caught_up, problem);
-        let cluster =
-            check(state.is_cluster_complete, "some member is behind or damaged; stop no other member");
+        let cluster = check(
+            state.is_cluster_complete,
+            "some member is behind or damaged, or there are fewer than three; stop no other member",
+        );
         Some(HealthReport::new([("member".to_owned(), member), ("cluster".to_owned(), cluster)].into()))
     }
 

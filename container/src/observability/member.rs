@@ -19,7 +19,7 @@ pub struct MemberState {
     pub leader: Option<(String, String)>,
     /// Whether the member votes and has the recent entries.
     pub is_caught_up: bool,
-    /// Whether all members have caught up.
+    /// Whether there are at least three members, and all are intact and have caught up.
     pub is_cluster_complete: bool,
     /// The Raft term.
     pub term: u64,
@@ -60,7 +60,7 @@ impl MemberState {
             ("corriere_member_caught_up", "Whether this member has caught up.", self.is_caught_up.into()),
             (
                 "corriere_member_cluster_complete",
-                "Whether all members have caught up.",
+                "Whether the cluster can spare a member.",
                 self.is_cluster_complete.into(),
             ),
             ("corriere_member_term", "The Raft term, which grows with each election.", self.term),

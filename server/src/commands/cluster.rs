@@ -17,9 +17,9 @@ use crate::terminal::Terminal;
 
 const HEADER: &[&str] = &["MEMBER", "ADDRESS", "ROLE", "STATE", "LAG"];
 
-/// The error for a cluster that works, but in which the named members are behind or damaged. The exit code is 3.
+/// The error for a cluster that works, but cannot spare a member. The exit code is 3.
 #[derive(Debug, thiserror::Error)]
-#[error("behind or damaged: {0}; stop no other member")]
+#[error("{0}; stop no other member")]
 pub(crate) struct Degraded(String);
 
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ enum Action {
     /// List the members with their roles and lag. This is the default command.
     ///
     /// Exits with 0 if all members have caught up, so that one may be stopped. Exits with 1 if the member that was
-    /// asked has no working leader or has not caught up, and with 3 if another member has not caught up.
+    /// asked has no working leader or has not caught up, and with 3 if the cluster cannot spare a member.
     Status,
     /// Permit a new member to join. It becomes a voter when it has been started and has caught up.
     Add {
@@ -179,7 +179,10 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
         Condition::Degraded => {
             let behind = status.members.iter().filter(|it| !it.is_caught_up || it.is_damaged);
             let names: Vec<_> = behind.map(|it| format!("member `{}`", it.name)).collect();
-            return Err(Degraded(names.join(", ")).into());
+            return Err(Degraded(format!("behind or damaged: {}", names.join(", "))).into());
+        }
+        Condition::TooSmall => {
+            return Err(Degraded("the cluster has fewer than three members".to_owned()).into());
         }
         Condition::Complete => return Ok(()),
     };
