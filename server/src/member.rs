@@ -100,7 +100,6 @@ impl ObservedMember for Member {
             applied: status.applied,
             pending: status.pending,
             is_damaged: status.integrity.damage.is_some(),
-            set_aside: status.integrity.set_aside,
         }
     }
 }

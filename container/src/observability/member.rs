@@ -29,8 +29,6 @@ pub struct MemberState {
     pub pending: u64,
     /// Whether the member has found damage in its files, and has not repaired it yet.
     pub is_damaged: bool,
-    /// The number of directories with damaged files that the member has set aside.
-    pub set_aside: u64,
 }
 
 impl MemberState {
@@ -67,7 +65,6 @@ impl MemberState {
             ("corriere_member_applied_entries", "Log entries that this member has applied.", self.applied),
             ("corriere_member_pending_entries", "Log entries that it has yet to apply.", self.pending),
             ("corriere_member_damaged", "Whether this member's files are damaged.", self.is_damaged.into()),
-            ("corriere_member_set_aside_directories", "Directories left by its repairs.", self.set_aside),
         ] {
             metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(value as f64);
