@@ -51,20 +51,25 @@ struct Subscription {
 struct PullPoint {
     lease: watch::Sender<Lease>,
     sources: VecDeque<Arc<Source>>,
+    clock: Clock,
     _permit: Permit,
 }
 
 #[derive(Clone, Debug)]
 struct Lease {
     ends: Timestamp,
+    /// The steady time before which the lease does not end, so that a step of the clock cannot make it look idle.
+    kept_until: Timestamp,
     /// The login that a push subscription must not outlive. Any other resource needs a new login to be of use.
     login: Option<User>,
 }
 
 impl PullPoint {
     fn keep_beyond(&self, time: Timestamp) {
-        self.lease
-            .send_modify(|lease| lease.ends = lease.ends.max(time.saturating_add(PULL_POINT_IDLE_TIMEOUT)));
+        self.lease.send_modify(|lease| {
+            lease.ends = lease.ends.max(time.saturating_add(PULL_POINT_IDLE_TIMEOUT));
+            lease.kept_until = self.clock.steady().saturating_add(PULL_POINT_IDLE_TIMEOUT);
+        });
     }
 }
 
@@ -96,7 +101,7 @@ impl Resources {
                 (Some(key), None, None)
             }
         };
-        let (lease, renewals) = watch::channel(Lease { ends, login });
+        let (lease, renewals) = watch::channel(Lease { ends, kept_until: Timestamp(0), login });
         state.subscriptions.insert((user.clone(), id.clone()), Subscription { lease, pull_point, _permit });
         drop(state);
 
@@ -136,7 +141,7 @@ impl Resources {
             }
             None => Some(user.clone()),
         };
-        subscription.lease.send_replace(Lease { ends, login });
+        subscription.lease.send_replace(Lease { ends, kept_until: Timestamp(0), login });
         Some(())
     }
 
@@ -161,10 +166,12 @@ impl Resources {
         let _permit = caller.context.registry.reserve(caller.user.user())?;
         let (resources, clock) = (Arc::downgrade(self), caller.context.broker.provider.clock());
         let ends = clock.now().saturating_add(PULL_POINT_IDLE_TIMEOUT);
-        let (lease, renewals) = watch::channel(Lease { ends, login: None });
+        let kept_until = clock.steady().saturating_add(PULL_POINT_IDLE_TIMEOUT);
+        let (lease, renewals) = watch::channel(Lease { ends, kept_until, login: None });
         let id = random_id();
         let key = (caller.user.clone(), id.clone());
-        self.0.lock().pull_points.insert(key.clone(), PullPoint { lease, sources: VecDeque::new(), _permit });
+        let pull_point = PullPoint { lease, sources: VecDeque::new(), clock: clock.clone(), _permit };
+        self.0.lock().pull_points.insert(key.clone(), pull_point);
         tokio::spawn(async move {
             ended(renewals, clock).await;
             if let Some(resources) = resources.upgrade() {
@@ -197,13 +204,17 @@ impl Resources {
 /// Waits until the latest lease has expired, its login has lapsed, or its resource has been removed.
 async fn ended(mut renewals: watch::Receiver<Lease>, clock: Clock) {
     loop {
-        let Lease { ends, login } = renewals.borrow_and_update().clone();
+        let Lease { ends, kept_until, login } = renewals.borrow_and_update().clone();
         // The anonymous identity never lapses.
         let login = login.unwrap_or_default();
+        let expired = async {
+            clock.sleep_until_steady(kept_until).await;
+            clock.sleep_until(ends).await;
+        };
         tokio::select! {
             biased;
             renewed = renewals.changed() => if renewed.is_err() { return },
-            () = clock.sleep_until(ends) => return,
+            () = expired => return,
             _ = login.lapsed() => return,
         }
     }
