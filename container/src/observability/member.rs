@@ -19,7 +19,7 @@ pub struct MemberState {
     pub leader: Option<(String, String)>,
     /// Whether the member votes and has the recent entries.
     pub is_caught_up: bool,
-    /// Whether all members have caught up.
+    /// Whether there are at least three members, and all are intact and have caught up.
     pub is_cluster_complete: bool,
     /// The Raft term.
     pub term: u64,
@@ -29,8 +29,6 @@ pub struct MemberState {
     pub pending: u64,
     /// Whether the member has found damage in its files, and has not repaired it yet.
     pub is_damaged: bool,
-    /// The number of directories with damaged files that the member has set aside.
-    pub set_aside: u64,
 }
 
 impl MemberState {
@@ -60,14 +58,13 @@ impl MemberState {
             ("corriere_member_caught_up", "Whether this member has caught up.", self.is_caught_up.into()),
             (
                 "corriere_member_cluster_complete",
-                "Whether all members have caught up.",
+                "Whether the cluster can spare a member.",
                 self.is_cluster_complete.into(),
             ),
             ("corriere_member_term", "The Raft term, which grows with each election.", self.term),
             ("corriere_member_applied_entries", "Log entries that this member has applied.", self.applied),
             ("corriere_member_pending_entries", "Log entries that it has yet to apply.", self.pending),
             ("corriere_member_damaged", "Whether this member's files are damaged.", self.is_damaged.into()),
-            ("corriere_member_set_aside_directories", "Directories left by its repairs.", self.set_aside),
         ] {
             metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(value as f64);
