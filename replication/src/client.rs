@@ -32,7 +32,7 @@ impl ClusterClient {
     /// Creates a client that starts with the members at `addresses`. One of them is enough.
     #[must_use]
     pub fn new(addresses: Vec<String>, tls: Option<Tls>) -> Self {
-        Self { addresses, dialer: Dialer { name: String::new(), tls, faults: None } }
+        Self { addresses, dialer: Dialer::new(String::new(), tls, None) }
     }
 
     /// Returns the leader's view of the cluster, or another member's view if there is no leader. The condition is
@@ -114,7 +114,7 @@ impl ClusterClient {
 
     async fn report(&self, address: &str) -> Result<Report, String> {
         let member = Member { name: String::new(), address: address.to_owned() };
-        let report = self.dialer.ask(&member, &Request::Report, REPORT_TIMEOUT).await;
+        let report = self.dialer.report(&member, REPORT_TIMEOUT).await;
         report.map_err(|error| format!("{address}: {error}"))
     }
 }

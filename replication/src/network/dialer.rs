@@ -1,16 +1,16 @@
 //! Opens connections to members.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use corriere_core::provider::TlsFiles;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, lookup_host};
 
-use super::{Connection, Hello, PROTOCOL_VERSION, Request};
+use super::{Connection, Hello, PROTOCOL_VERSION, Report, Request};
 use crate::options::require_loopback;
 use crate::types::{Lineage, NodeId};
 use crate::{LinkFaults, Member, Tls};
@@ -24,9 +24,24 @@ pub(crate) struct Dialer {
     pub(crate) name: String,
     pub(crate) tls: Option<Tls>,
     pub(crate) faults: Option<Arc<dyn LinkFaults>>,
+    reporting: Arc<ReportConnections>,
+}
+
+/// The idle connection on which each address last sent a report.
+#[derive(Default)]
+struct ReportConnections(Mutex<HashMap<String, Connection>>);
+
+impl fmt::Debug for ReportConnections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.lock().keys()).finish()
+    }
 }
 
 impl Dialer {
+    pub(crate) fn new(name: String, tls: Option<Tls>, faults: Option<Arc<dyn LinkFaults>>) -> Self {
+        Self { name, tls, faults, reporting: Arc::default() }
+    }
+
     pub(crate) async fn connect(
         &self,
         address: &str,
@@ -49,6 +64,26 @@ impl Dialer {
         connection.write(&PROTOCOL_VERSION).await?;
         connection.call::<()>(&Hello { name: self.name.clone(), target }).await?;
         Ok(connection)
+    }
+
+    /// Asks for a report, and keeps the connection for the next one. Members without a leader ask several times a
+    /// second, and on a busy machine that many TLS handshakes would starve their election.
+    pub(crate) async fn report(&self, member: &Member, timeout: Duration) -> io::Result<Report> {
+        let idle = self.reporting.0.lock().remove(&member.address);
+        let exchange = Box::pin(async {
+            // The member may have closed the connection meanwhile.
+            if let Some(mut connection) = idle
+                && let Ok(report) = self.call::<Report>(&mut connection, member, &Request::Report).await
+            {
+                return io::Result::Ok((connection, report));
+            }
+            let mut connection = self.connect(&member.address, None).await?;
+            let report = self.call(&mut connection, member, &Request::Report).await?;
+            Ok((connection, report))
+        });
+        let (connection, report) = tokio::time::timeout(timeout, exchange).await??;
+        self.reporting.0.lock().insert(member.address.clone(), connection);
+        Ok(report)
     }
 
     /// Makes one request on a connection of its own.
@@ -96,7 +131,7 @@ pub(crate) fn host(address: &str) -> &str {
 pub(crate) struct Warnings(Mutex<HashMap<String, (Instant, String)>>);
 
 impl Warnings {
-    pub(crate) fn log(&self, subject: &str, problem: &dyn std::fmt::Display) {
+    pub(crate) fn log(&self, subject: &str, problem: &dyn fmt::Display) {
         let (mut logged, problem) = (self.0.lock(), problem.to_string());
         if let Some((time, last)) = logged.get(subject)
             && time.elapsed() < if *last == problem { SAME_WARNING_INTERVAL } else { NEW_WARNING_INTERVAL }

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::{Context, Running};
 use crate::Member;
-use crate::network::{Change, Reply, Report, Request, host};
+use crate::network::{Change, Reply, host};
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const NOT_AN_OPERATOR: &str =
@@ -51,10 +51,9 @@ impl Credentials {
         known.retain(|it| it.name != context.options.name);
         known.sort_by(|left, right| left.address.cmp(&right.address));
         known.dedup();
-        let request = Request::Report;
         let mut reports = FuturesUnordered::new();
         for member in &known {
-            reports.push(context.dialer.ask::<Report>(member, &request, REPORT_TIMEOUT));
+            reports.push(context.dialer.report(member, REPORT_TIMEOUT));
         }
         while let Some(report) = reports.next().await {
             if let Ok(report) = report

@@ -233,7 +233,7 @@ async fn check_entries(
 pub(super) async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
     let others = members.iter().filter(|member| member.name != context.options.name);
     let reports = others.map(|member| async move {
-        let problem = match context.dialer.ask::<Report>(member, &Request::Report, REPORT_TIMEOUT).await {
+        let problem = match context.dialer.report(member, REPORT_TIMEOUT).await {
             Ok(report) if report.status.node == member.name => return Some((member.clone(), report)),
             Ok(report) => format!("the member at that address is `{}`", report.status.node),
             Err(error) => error.to_string(),

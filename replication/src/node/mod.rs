@@ -218,11 +218,7 @@ fn run_and_repair(
 
 impl Context {
     fn new(options: Options, journal: JournalOptions, signals: Signals) -> Arc<Self> {
-        let dialer = Dialer {
-            name: options.name.clone(),
-            tls: options.tls.clone(),
-            faults: options.link_faults.clone(),
-        };
+        let dialer = Dialer::new(options.name.clone(), options.tls.clone(), options.link_faults.clone());
         Arc::new(Self {
             options,
             journal,

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use corriere_replication::{ClusterClient, ClusterStatus, Tls};
 use corriere_store::fs::Disk;
@@ -37,6 +37,8 @@ pub(super) struct Members {
     pub(super) directory: TempDir,
     /// The member whose certificate the operator uses.
     pub(super) operator: usize,
+    /// A client for each member. A TLS handshake for each status would keep the members busy.
+    observers: [OnceLock<ClusterClient>; 3],
 }
 
 pub(super) struct Ports {
@@ -59,8 +61,14 @@ impl Members {
             management: free_port(),
         };
         let (processes, ports) = ((0..count).map(|_| None).collect(), (0..count).map(ports).collect());
-        let members =
-            Self { processes, ports, namespaces, directory: tempfile::tempdir().unwrap(), operator: 0 };
+        let members = Self {
+            processes,
+            ports,
+            namespaces,
+            directory: tempfile::tempdir().unwrap(),
+            operator: 0,
+            observers: Default::default(),
+        };
         let write = |name: &str, text: &str| fs::write(members.directory.path().join(name), text).unwrap();
         write("broker.toml", CONFIG);
         let mut params = CertificateParams::default();
@@ -221,9 +229,8 @@ impl Members {
     pub(super) fn status(&self, index: usize) -> ClusterStatus {
         let [certificate, ca] = ["a.pem", "ca.pem"].map(|name| self.directory.path().join(name));
         let tls = self.namespaces.as_ref().map(|_| Tls { private_key: certificate.clone(), certificate, ca });
-        RUNTIME
-            .block_on(ClusterClient::new(vec![self.address(index)], tls).member_status())
-            .unwrap_or_default()
+        let client = self.observers[index].get_or_init(|| ClusterClient::new(vec![self.address(index)], tls));
+        RUNTIME.block_on(client.member_status()).unwrap_or_default()
     }
 
     /// Returns the leader if all members are voters with the same entries.
