@@ -3,6 +3,9 @@
 //! A frame travels in pieces: a little-endian `u32` length, a CRC32C, and the data. Most frames are a single piece.
 //! The receiver acknowledges each piece but the last with one byte, for which the sender waits. Both sides thus see
 //! whether a transfer advances, and a heartbeat on the same link queues behind one piece instead of a whole frame.
+//!
+//! That byte is the time from the piece's header to its end, in milliseconds, from which the sender sizes the next
+//! piece. Unlike a round trip, this time does not grow with distance or with the queue that other traffic has built.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -24,9 +27,8 @@ pub(crate) const HELLO_BYTES: u32 = 64 << 10;
 pub(crate) const MAX_FRAME_BYTES: u32 = u32::MAX;
 /// Set in the length of a piece that is not the last of its frame.
 const CONTINUES: u32 = 1 << 31;
-const MIN_PIECE_BYTES: usize = 4 << 10;
-/// The size of a piece while the speed of the link is unknown. It is about TCP's initial window.
-const FIRST_PIECE_BYTES: usize = 16 << 10;
+/// Also the size of a piece while the speed of the link is unknown. It is about TCP's initial window.
+const MIN_PIECE_BYTES: usize = 16 << 10;
 const MAX_PIECE_BYTES: usize = 4 << 20;
 /// How long a piece may occupy the link.
 const PIECE_TIME: Duration = Duration::from_millis(40);
@@ -57,7 +59,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(stream: Stream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        let pace = Pace { bytes: FIRST_PIECE_BYTES, measured: Instant::now(), round_trip: Duration::MAX };
+        let pace = Pace { bytes: MIN_PIECE_BYTES, measured: Instant::now() };
         Ok(Self { stream: BufReader::new(stream), pace, patience: IDLE_TIMEOUT })
     }
 
@@ -79,12 +81,11 @@ impl Connection {
                 advance(end as u64);
             }
             // The header overwrites data that has been sent, so that a piece needs one write and no copy.
-            let (piece, began) = (&mut frame[start - HEADER_BYTES..end], Instant::now());
+            let piece = &mut frame[start - HEADER_BYTES..end];
             timeout(self.patience, self.write_piece(piece, is_last)).await.map_err(|_| self.stalled())??;
             if is_last {
                 return Ok(());
             }
-            self.pace.adapt(began.elapsed());
             start = end;
         }
     }
@@ -97,7 +98,8 @@ impl Connection {
         self.stream.write_all(piece).await?;
         self.stream.flush().await?;
         if !is_last {
-            self.stream.read_u8().await?;
+            let millis = self.stream.read_u8().await?;
+            self.pace.adapt(Duration::from_millis(millis.into()));
         }
         Ok(())
     }
@@ -129,12 +131,12 @@ impl Connection {
         if length > MAX_PIECE_BYTES.min(max_bytes as usize) || (!is_last && length < MIN_PIECE_BYTES) {
             return Err(invalid("the peer does not use the replication protocol, or only one side uses TLS"));
         }
-        let mut data = Vec::with_capacity(length);
+        let (mut data, began) = (Vec::with_capacity(length), Instant::now());
         if (&mut self.stream).take(length as u64).read_to_end(&mut data).await? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if !is_last {
-            self.stream.write_u8(0).await?;
+            self.stream.write_u8(u8::try_from(began.elapsed().as_millis()).unwrap_or(u8::MAX)).await?;
             self.stream.flush().await?;
         }
         if crc32c::crc32c(&data) != checksum {
@@ -154,10 +156,7 @@ impl Connection {
 
     /// Reads the reply to the request that has just been written. A rejection is an error.
     pub(crate) async fn read_reply<T: DeserializeOwned + Send + 'static>(&mut self) -> io::Result<T> {
-        let began = Instant::now();
-        let reply = self.read::<Reply<T>>(HELLO_BYTES).await?;
-        self.pace.round_trip = self.pace.round_trip.min(began.elapsed());
-        reply.map_err(io::Error::other)
+        self.read::<Reply<T>>(HELLO_BYTES).await?.map_err(io::Error::other)
     }
 
     fn stalled(&self) -> io::Error {
@@ -178,21 +177,18 @@ fn join(pieces: Vec<Vec<u8>>) -> Vec<u8> {
 struct Pace {
     bytes: usize,
     measured: Instant,
-    /// The shortest time in which the peer has answered. Distance must not be mistaken for a slow link.
-    round_trip: Duration,
 }
 
 impl Pace {
     fn piece_bytes(&mut self) -> usize {
         if self.measured.elapsed() > PACE_LIFETIME {
-            self.bytes = self.bytes.min(FIRST_PIECE_BYTES);
+            self.bytes = MIN_PIECE_BYTES;
         }
         self.bytes
     }
 
-    /// Records that a full piece was acknowledged after `elapsed`.
-    fn adapt(&mut self, elapsed: Duration) {
-        let occupied = elapsed.saturating_sub(self.round_trip);
+    /// Records for how long a full piece has occupied the link.
+    fn adapt(&mut self, occupied: Duration) {
         if occupied > PIECE_TIME {
             self.bytes = MIN_PIECE_BYTES.max(self.bytes / 2);
         } else if occupied < PIECE_TIME / 2 {
