@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::dialer::{Dialer, Warnings, host};
 pub(crate) use self::frames::{Connection, Frame, HELLO_BYTES, IDLE_TIMEOUT, MAX_FRAME_BYTES};
 pub(crate) use self::handshakes::Handshakes;
-pub(crate) use self::peer::Peers;
+pub(crate) use self::peer::{Peers, Restraint};
 pub(crate) use self::progress::{Progress, patience, time_for};
 use crate::storage::{Chunk, Fingerprint, History};
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};

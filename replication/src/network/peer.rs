@@ -42,10 +42,18 @@ pub(crate) struct Peers {
     pub(crate) election_timeout: Duration,
     pub(crate) progress: Arc<Progress>,
     pub(crate) warnings: Arc<Warnings>,
-    /// While it is set, no entries and no heartbeats are sent.
-    pub(crate) is_silent: Arc<AtomicBool>,
+    pub(crate) restraint: Arc<Restraint>,
     /// Held for reading during each export. The journal frees space only when there is none.
     pub(crate) exports: Arc<RwLock<()>>,
+}
+
+/// What a node refrains from while it gives way to another leader.
+#[derive(Default)]
+pub(crate) struct Restraint {
+    /// While it is set, no entries and no heartbeats are sent.
+    pub(crate) is_silent: AtomicBool,
+    /// While it is set, the node does not campaign. It still votes.
+    pub(crate) stands_aside: AtomicBool,
 }
 
 pub(crate) struct Peer {
@@ -158,6 +166,14 @@ impl Peer {
         Ok(response)
     }
 
+    fn record_outcome(&self, has_arrived: bool) {
+        if has_arrived {
+            self.peers.progress.finish(self.id);
+        } else {
+            self.peers.progress.fail(self.id);
+        }
+    }
+
     fn unreachable(&self, error: &io::Error) -> Unreachable<Types> {
         let Member { name, address } = &self.member;
         self.peers.warnings.log(&format!("cannot reach member `{name}` at {address}"), error);
@@ -197,10 +213,7 @@ impl Peer {
         }
         drop((outgoing, exporting));
         match self.call(RaftRequest::InstallSnapshot(vote, meta), bytes, SNAPSHOT_STEP_TIMEOUT).await? {
-            Installation::Done(response) => {
-                self.peers.progress.finish(self.id);
-                Ok(response)
-            }
+            Installation::Done(response) => Ok(response),
             Installation::Corrupt(reason) => {
                 // If the original is corrupt too, this node must give way to one that has good data.
                 machine.journal().scrub_now();
@@ -227,6 +240,10 @@ fn is_full(machine: &Machine) -> bool {
     machine.options().store_limit.is_some_and(|limit| machine.journal().used_bytes() >= limit)
 }
 
+fn giving_way() -> RPCError<Types> {
+    Unreachable::<Types>::new(&io::Error::other("this member is giving way to another leader")).into()
+}
+
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = SnapshotData;
 
@@ -235,17 +252,16 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        if self.peers.is_silent.load(Ordering::Relaxed) {
-            let error = io::Error::other("this member is giving way to another leader");
-            return Err(Unreachable::<Types>::new(&error).into());
+        if self.peers.restraint.is_silent.load(Ordering::Relaxed) {
+            return Err(giving_way());
         }
         if request.entries.is_empty() {
             return self.send_heartbeat(request).await.map_err(|error| self.unreachable(&error).into());
         }
         let bytes = request.entries.iter().map(entry_bytes).sum();
-        let response = self.rpc(RaftRequest::Append(request), bytes).await?;
-        self.peers.progress.finish(self.id);
-        Ok(response)
+        let result = self.rpc(RaftRequest::Append(request), bytes).await;
+        self.record_outcome(result.is_ok());
+        result
     }
 
     async fn vote(
@@ -261,6 +277,9 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        if self.peers.restraint.stands_aside.load(Ordering::Relaxed) {
+            return Err(giving_way());
+        }
         self.ask_for_vote(RaftRequest::PreVote(request)).await
     }
 
@@ -288,6 +307,7 @@ impl RaftNetworkV2<Types> for Peer {
         };
         // Closing the connection discards a partial copy.
         (self.idle, self.copied_bytes) = (None, 0);
+        self.record_outcome(sent.is_ok());
         sent.map_err(|error| self.unreachable(&error).into())
     }
 }

@@ -23,29 +23,47 @@ pub(crate) fn time_for(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
 }
 
-/// The furthest offset that each member has reached in its current entries or snapshot, and when it did so.
+/// The transfer of entries or of a snapshot to each member.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<HashMap<NodeId, (u64, Instant)>>);
+pub(crate) struct Progress(Mutex<HashMap<NodeId, Transfer>>);
+
+#[derive(Default)]
+struct Transfer {
+    /// The offset that an attempt must pass to count as advancing.
+    furthest: u64,
+    advanced: Option<Instant>,
+    has_failed: bool,
+}
 
 impl Progress {
-    /// Records that a transfer has reached `offset`. A retry advances only when it gets further than the earlier
-    /// attempts, because one that always fails halfway would otherwise look healthy forever.
+    /// Records that the current attempt has reached `offset`.
     pub(super) fn advance(&self, id: NodeId, offset: u64) {
         let mut transfers = self.0.lock();
-        if transfers.get(&id).is_none_or(|(furthest, _)| offset > *furthest) {
-            transfers.insert(id, (offset, Instant::now()));
+        let transfer = transfers.entry(id).or_default();
+        if offset > transfer.furthest {
+            (transfer.furthest, transfer.advanced) = (offset, Some(Instant::now()));
+        }
+    }
+
+    /// Records a failed attempt. The first retry starts afresh. Later ones must get further than their predecessors,
+    /// because a transfer that always fails halfway would otherwise look healthy forever.
+    pub(super) fn fail(&self, id: NodeId) {
+        if let Some(transfer) = self.0.lock().get_mut(&id)
+            && transfer.furthest > 0
+            && !transfer.has_failed
+        {
+            (transfer.furthest, transfer.has_failed) = (0, true);
         }
     }
 
     pub(super) fn finish(&self, id: NodeId) {
-        self.0.lock().insert(id, (0, Instant::now()));
+        self.0.lock().insert(id, Transfer { advanced: Some(Instant::now()), ..Transfer::default() });
     }
 
     pub(crate) fn is_advancing(&self, id: NodeId, election_timeout: Duration) -> bool {
-        self.0
-            .lock()
-            .get(&id)
-            .is_some_and(|(offset, time)| time.elapsed() < patience(election_timeout, *offset))
+        let transfers = self.0.lock();
+        let Some(Transfer { furthest, advanced: Some(time), .. }) = transfers.get(&id) else { return false };
+        time.elapsed() < patience(election_timeout, *furthest)
     }
 
     pub(crate) fn clear(&self) {

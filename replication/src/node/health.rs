@@ -4,20 +4,23 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::{LogIdOptionExt, LogIndexOptionExt, ServerState};
 use tokio::time::{sleep, timeout};
 
 use super::{Context, Running, TICK};
-use crate::network::{Progress, Report, Request, patience};
+use crate::network::{Progress, Report, Request, Restraint, patience};
 use crate::status::View;
 use crate::{ClusterStatus, Condition, Member};
 
 /// The number of election timeouts for which a stalled leader is silent. A follower that has seen a longer log waits
 /// up to four before it campaigns.
 const SILENT_TIMEOUTS: u32 = 6;
+/// The number of election timeouts for which it does not campaign, unless entries are applied again. It has the longest
+/// log, so it would be the favourite if the first election failed.
+const STAND_ASIDE_TIMEOUTS: u32 = 20;
 /// How often a follower asks the leader about the cluster.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -48,18 +51,20 @@ pub(super) async fn watch(
     context: &Context,
     running: &Running,
     progress: &Progress,
-    is_silent: &AtomicBool,
+    restraint: &Restraint,
 ) -> Infallible {
     tokio::select! {
-        never = give_way_when_stalled(running, progress, is_silent) => never,
+        never = give_way_when_stalled(running, progress, restraint) => never,
         never = sample_commits(running) => never,
         never = follow_reports(context, running) => never,
     }
 }
 
 /// Silences a stalled leader, so that the others elect a new one. If they cannot, it tries again.
-async fn give_way_when_stalled(running: &Running, progress: &Progress, is_silent: &AtomicBool) -> Infallible {
+async fn give_way_when_stalled(running: &Running, progress: &Progress, restraint: &Restraint) -> Infallible {
     let (mut position, mut waited, mut silent_until) = ((0, 0), Duration::ZERO, Instant::now());
+    // When this node last gave way, and what it had applied then.
+    let mut gave_way = None;
     loop {
         let tick = Instant::now();
         sleep(TICK).await;
@@ -82,9 +87,15 @@ async fn give_way_when_stalled(running: &Running, progress: &Progress, is_silent
                 (waited, silent_until) =
                     (Duration::ZERO, Instant::now() + SILENT_TIMEOUTS * running.election_timeout);
                 running.health.lock().is_stalled = true;
+                gave_way = Some((Instant::now(), view.metrics.last_applied));
             }
         }
-        is_silent.store(Instant::now() < silent_until, Ordering::Relaxed);
+        let stands_aside = gave_way.is_some_and(|(time, applied)| {
+            applied == view.metrics.last_applied
+                && time.elapsed() < STAND_ASIDE_TIMEOUTS * running.election_timeout
+        });
+        restraint.stands_aside.store(stands_aside, Ordering::Relaxed);
+        restraint.is_silent.store(Instant::now() < silent_until, Ordering::Relaxed);
     }
 }
 

@@ -13,7 +13,6 @@ mod succession;
 
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -313,7 +312,7 @@ impl Context {
         let cluster = Arc::new(Mutex::new(cluster));
         let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
-        let is_silent = Arc::new(AtomicBool::new(false));
+        let restraint = Arc::default();
         let progress = Arc::default();
         let peers = Peers {
             storage: storage.clone(),
@@ -323,7 +322,7 @@ impl Context {
             election_timeout,
             progress: Arc::clone(&progress),
             warnings,
-            is_silent: Arc::clone(&is_silent),
+            restraint: Arc::clone(&restraint),
             exports: Arc::default(),
         };
         let config = Arc::new(raft_config(election_timeout)?);
@@ -341,7 +340,7 @@ impl Context {
         tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster().id);
         tokio::select! {
             result = leader::serve(self, running, requests) => result,
-            never = health::watch(self, running, &progress, &is_silent) => match never {},
+            never = health::watch(self, running, &progress, &restraint) => match never {},
             result = discovery::watch_peers(self, running, is_founder) => result,
             result = succession::watch_leader(self, running) => result,
             result = membership::promote_learners(self, running) => result,
