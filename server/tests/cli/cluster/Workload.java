@@ -82,16 +82,26 @@ public final class Workload {
         MessageProducer producer = session.createProducer(session.createQueue("pipeline.rust"));
         session.createConsumer(session.createQueue("pipeline.java")).setMessageListener(message -> {
             try {
-                producer.send(session.createTextMessage(((TextMessage) message).getText()));
-                session.commit();
-            } catch (TransactionRolledBackException error) {
-                // The message has either moved or will be redelivered.
+                forward(session, producer, ((TextMessage) message).getText());
             } catch (Throwable error) {
                 fail(error);
             }
         });
         connection.start();
         return connection;
+    }
+
+    private static void forward(Session session, MessageProducer producer, String text) throws JMSException {
+        try {
+            producer.send(session.createTextMessage(text));
+            session.commit();
+        } catch (TransactionRolledBackException error) {
+            // The message has either moved or will be redelivered.
+        } catch (javax.jms.IllegalStateException error) {
+            // The client refuses to send in a transaction that it knows to be interrupted.
+            if (!error.getMessage().contains("marked rollback only")) throw error;
+            session.rollback();
+        }
     }
 
     private static ActiveMQConnection connect() throws JMSException {
