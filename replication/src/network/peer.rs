@@ -1,5 +1,6 @@
 //! Sends Raft's requests to another member.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +32,9 @@ const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store is not full.
 const MAX_GROWTH_BYTES: u64 = 1 << 30;
 
+/// A connection and the time of its last use.
+type IdleConnection = (Connection, Instant);
+
 /// Creates a [`Peer`] for each member.
 #[derive(Clone)]
 pub(crate) struct Peers {
@@ -45,6 +49,8 @@ pub(crate) struct Peers {
     pub(crate) restraint: Arc<Restraint>,
     /// Held for reading during each export. The journal frees space only when there is none.
     pub(crate) exports: Arc<RwLock<()>>,
+    /// The connection on which each member last voted. Raft creates a new [`Peer`] for each election.
+    pub(crate) voting: Arc<Mutex<HashMap<NodeId, IdleConnection>>>,
 }
 
 /// What a node refrains from while it gives way to another leader.
@@ -60,9 +66,8 @@ pub(crate) struct Peer {
     peers: Peers,
     id: NodeId,
     member: Member,
-    /// The connection and the time of its last use. It is taken during a request, so that a cancelled request
-    /// closes it.
-    idle: Option<(Connection, Instant)>,
+    /// It is taken during a request, so that a cancelled request closes it.
+    idle: Option<IdleConnection>,
     heartbeat: Option<Heartbeat>,
     /// The size of the chunks of the current snapshot that the member has stored, in bytes.
     copied_bytes: u64,
@@ -154,11 +159,40 @@ impl Peer {
         Ok(response)
     }
 
+    /// Sends a request for a vote. Raft waits for half an election timeout, which a TLS handshake on a busy machine can
+    /// exceed every time. The request therefore continues in a task, and leaves its connection for the next election.
+    async fn send_vote_request(
+        &mut self,
+        kind: fn(VoteRequest<Types>) -> RaftRequest,
+        request: VoteRequest<Types>,
+    ) -> io::Result<VoteResponse<Types>> {
+        let (mut peer, patience) = (self.peers.new_client(self.id, &self.member).await, self.peers.timeout);
+        peer.idle = self.peers.voting.lock().remove(&self.id);
+        let task = tokio::spawn(async move {
+            let is_reused = peer.idle.is_some();
+            let mut result = peer.call::<VoteResponse<Types>>(kind(request.clone()), 0, patience).await;
+            // The member may have restarted since the last election.
+            if is_reused && result.is_err() {
+                result = peer.call(kind(request), 0, patience).await;
+            }
+            if let Some(idle) = peer.idle.take() {
+                peer.peers.voting.lock().insert(peer.id, idle);
+            }
+            result
+        });
+        task.await?
+    }
+
     /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks them too.
-    async fn ask_for_vote(&mut self, request: RaftRequest) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    async fn ask_for_vote(
+        &mut self,
+        kind: fn(VoteRequest<Types>) -> RaftRequest,
+        request: VoteRequest<Types>,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let acknowledged = self.peers.storage.machine.summary().acknowledged;
         let expected = acknowledged.get(&registers::of_member(self.id)).copied().unwrap_or(0);
-        let response: VoteResponse<Types> = self.rpc(request, 0).await?;
+        let response =
+            self.send_vote_request(kind, request).await.map_err(|error| self.unreachable(&error))?;
         if response.last_log_id.next_index() < expected {
             let error = io::Error::other("it has lost entries that it had acknowledged, and cannot vote");
             return Err(self.unreachable(&error).into());
@@ -269,7 +303,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_for_vote(RaftRequest::Vote(request)).await
+        self.ask_for_vote(RaftRequest::Vote, request).await
     }
 
     async fn pre_vote(
@@ -280,7 +314,7 @@ impl RaftNetworkV2<Types> for Peer {
         if self.peers.restraint.stands_aside.load(Ordering::Relaxed) {
             return Err(giving_way());
         }
-        self.ask_for_vote(RaftRequest::PreVote(request)).await
+        self.ask_for_vote(RaftRequest::PreVote, request).await
     }
 
     async fn transfer_leader(

@@ -324,6 +324,7 @@ impl Context {
             warnings,
             restraint: Arc::clone(&restraint),
             exports: Arc::default(),
+            voting: Arc::default(),
         };
         let config = Arc::new(raft_config(election_timeout)?);
         let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
