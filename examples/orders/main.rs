@@ -4,15 +4,16 @@
 //! The service runs until you press Ctrl-C. With `--once`, it exits after sending the first confirmation
 //! e-mail.
 
+// In your project, write `#[cfg(test)]`, and enable `corriere/testing` under `[dev-dependencies]`.
 #[cfg(all(test, feature = "testing"))]
 mod tests;
 
-use std::sync::Arc;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
 
 use corriere::prelude::*;
-use corriere_examples::{Outbox, OutboxError};
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -51,7 +52,7 @@ async fn on_email(email: Email, mailer: Bean<Mailer>, delivery: Delivery) -> Res
 /// A stand-in for a mail client that writes e-mails to a directory.
 #[derive(Debug)]
 struct Mailer {
-    outbox: Outbox,
+    directory: PathBuf,
     sent: watch::Sender<u64>,
 }
 
@@ -64,27 +65,31 @@ struct MailerConfig {
 enum MailerError {
     #[error("invalid mailer URL `{url}`: expected `file:DIRECTORY`")]
     Url { url: String },
-    #[error(transparent)]
-    Outbox(#[from] OutboxError),
+    #[error("cannot create the mailer's directory")]
+    Directory(#[from] io::Error),
 }
 
 #[corriere::bean(type = "file_mailer")]
 impl Mailer {
     fn new(config: MailerConfig) -> Result<Self, MailerError> {
-        match config.url.strip_prefix("file:") {
-            Some(directory) => Ok(Self { outbox: Outbox::open(directory)?, sent: watch::Sender::new(0) }),
-            None => Err(MailerError::Url { url: config.url }),
-        }
+        let Some(directory) = config.url.strip_prefix("file:") else {
+            return Err(MailerError::Url { url: config.url });
+        };
+        fs::create_dir_all(directory)?;
+        Ok(Self { directory: directory.into(), sent: watch::Sender::new(0) })
     }
 
     /// Writes the e-mail to a file named after its subject, so that a redelivery overwrites the same file.
-    async fn send(&self, email: &Email) -> Result<(), Arc<OutboxError>> {
+    async fn send(&self, email: &Email) -> io::Result<()> {
         let name = email.subject.replace(|c: char| !c.is_alphanumeric(), "-") + ".eml";
         let text = format!("To: {}\r\nSubject: {}\r\n\r\n{}\r\n", email.to, email.subject, email.body);
-        let outbox = self.outbox.clone();
-        spawn_blocking(move || outbox.put(&name, text.as_bytes()))
-            .await
-            .expect("outbox write task panicked")?;
+        let path = self.directory.join(name);
+        let write = move || {
+            let mut file = File::create(path)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        };
+        spawn_blocking(write).await??;
         self.sent.send_modify(|sent| *sent += 1);
         Ok(())
     }
@@ -97,6 +102,7 @@ impl Mailer {
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
+    // In your project, `Application::start()` finds `config.toml` in the working directory.
     let app =
         Application::from_config(concat!(env!("CARGO_MANIFEST_DIR"), "/orders/config.toml"))?.start().await?;
     let template: JmsTemplate = app.bean("order_template")?;

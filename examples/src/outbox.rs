@@ -129,7 +129,7 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 
 /// Fsyncs a directory to make a rename durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
-    // Only Unix allows a directory to be opened as a file.
+    // `File::open` cannot open a directory on Windows, so there a power cut can undo the latest renames.
     if cfg!(unix) { File::open(directory)?.sync_data() } else { Ok(()) }
 }
 

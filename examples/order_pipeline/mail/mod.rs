@@ -66,7 +66,6 @@ impl Sink {
 
 /// An error creating the mailer.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub(crate) enum MailerError {
     #[error(transparent)]
     Outbox(#[from] OutboxError),
@@ -76,7 +75,6 @@ pub(crate) enum MailerError {
 
 /// An error sending an e-mail.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub(crate) enum SendError {
     #[error(transparent)]
     Email(#[from] EmailError),

@@ -32,7 +32,6 @@ struct IdleConnection {
 
 /// An error from sending an e-mail over SMTP.
 #[derive(Debug, Error)]
-#[non_exhaustive]
 pub(crate) enum SmtpError {
     /// The server permanently rejected the e-mail. The run summary lists these errors under the category
     /// `mail rejected`.
