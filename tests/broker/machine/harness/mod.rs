@@ -147,8 +147,12 @@ impl Harness {
         }
     }
 
+    fn moment(&self) -> Moment {
+        Moment { steady: self.now, skew_millis: self.skew_millis }
+    }
+
     pub(crate) fn step(&mut self, input: Input) {
-        let effects = self.machine.step(Moment { steady: self.now, skew_millis: self.skew_millis }, input);
+        let effects = self.machine.step(self.moment(), input);
         self.apply_effects(effects);
         while !self.store_paused && !self.pending_batches.is_empty() {
             self.complete_batch(Ok(()));
@@ -296,7 +300,7 @@ impl Harness {
     pub(crate) fn complete_batch(&mut self, outcome: Result<(), StoreError>) {
         let batch = self.pending_batches.pop_front().expect("a batch is pending");
         self.moves.pop_front();
-        let effects = self.machine.step(self.now, Input::Stored { batch, outcome });
+        let effects = self.machine.step(self.moment(), Input::Stored { batch, outcome });
         self.apply_effects(effects);
     }
 
