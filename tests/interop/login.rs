@@ -245,6 +245,6 @@ async fn directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling()
     assert_eq!([status("ada", "right"), status("bob", "right")], [200, 503]);
     // Guesses against the cache count although the directory is down.
     assert!((0..30).all(|_| status("ada", "old") == 401), "a repeated password is not a guess");
-    assert!((0..1_000).any(|guess| status("ada", &format!("wrong {guess}")) == 429));
-    assert!((0..3).any(|guess| status("aDa", &format!("other {guess}")) == 429));
+    assert!((0..1_000).any(|guess| status("ada", &format!("wrong-{guess}")) == 429));
+    assert!((0..3).any(|guess| status("aDa", &format!("other-{guess}")) == 429));
 }
