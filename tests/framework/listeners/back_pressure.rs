@@ -32,7 +32,8 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
     );
     let app = app.listeners(ask.clone()).start().await;
     let container = app.application().container("ask").unwrap();
-    // The first request fills the queue, which blocks the second.
+    // A handler may use twice the limit, so the first request fits and the second is blocked.
+    app.send("questions", &0).await;
     for number in 1..=2 {
         app.send("in", &number).await;
         app.settled(ask.clone()).await;
