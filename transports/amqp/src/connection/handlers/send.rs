@@ -38,7 +38,8 @@ impl Connection {
             }
             _ => Err(Condition::NOT_ALLOWED.error("cannot send on a receiving link")),
         };
-        result.or_else(|error| {
+        // A stopped broker fails a send at once.
+        Error::unless_fatal(result)?.or_else(|error| {
             self.discard_frame(transfer, &error);
             self.fail_link(key, error)
         })
