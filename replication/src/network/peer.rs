@@ -246,6 +246,7 @@ impl Peer {
             self.peers.progress.advance(self.id, self.copied_bytes);
         }
         drop((outgoing, exporting));
+        self.peers.progress.begin_installation(self.id);
         match self.call(RaftRequest::InstallSnapshot(vote, meta), bytes, SNAPSHOT_STEP_TIMEOUT).await? {
             Installation::Done(response) => Ok(response),
             Installation::Corrupt(reason) => {

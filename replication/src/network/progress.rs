@@ -45,6 +45,12 @@ impl Progress {
         }
     }
 
+    /// Records that a whole snapshot has arrived. Its installation gets the longest patience, because even a small one
+    /// creates a journal.
+    pub(super) fn begin_installation(&self, id: NodeId) {
+        self.advance(id, u64::MAX);
+    }
+
     /// Records a failed attempt. The first retry starts afresh. Later ones must get further than their predecessors,
     /// because a transfer that always fails halfway would otherwise look healthy forever.
     pub(super) fn fail(&self, id: NodeId) {
