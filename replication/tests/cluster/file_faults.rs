@@ -41,6 +41,8 @@ pub(crate) enum FileFault {
 pub(crate) trait Testbed {
     fn start(&mut self, index: usize);
     fn kill(&mut self, index: usize);
+    /// Starts a member again if it has stopped because of its damage, as a service manager would.
+    fn restart_if_stopped(&mut self, index: usize);
     /// Returns the default if the member does not answer.
     fn status(&self, index: usize) -> ClusterStatus;
     fn directory(&self, index: usize) -> Directory;
@@ -120,6 +122,12 @@ pub(crate) fn inject(
         }
     }
     bed.start(other);
+    // On a busy machine, the victim can give up before the others have a leader.
+    wait_until("the victim runs on intact files", || {
+        bed.restart_if_stopped(victim);
+        let status = bed.status(victim);
+        status.term > 0 && status.integrity.damage.is_none()
+    });
 }
 
 /// The directory of a member.

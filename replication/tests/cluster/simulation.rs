@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use corriere_replication::ClusterStatus;
+use corriere_replication::{ClusterStatus, Error};
 use corriere_store::fs::CrashMode;
 
 use crate::cluster::Cluster;
@@ -185,6 +185,14 @@ impl Testbed for Simulation {
             self.power_failure(index);
         } else {
             self.cluster.crash(index, CrashMode::Process);
+        }
+    }
+
+    fn restart_if_stopped(&mut self, index: usize) {
+        if self.cluster.has_failed(index) {
+            let error = self.cluster.failure(index);
+            assert!(matches!(error, Error::Damaged { .. }), "{error}");
+            self.start(index);
         }
     }
 

@@ -20,6 +20,14 @@ impl Testbed for Processes<'_> {
         self.members.kill(index);
     }
 
+    fn restart_if_stopped(&mut self, index: usize) {
+        if self.members.has_exited(index) {
+            let log = self.members.failure(index);
+            assert!(log.contains("is corrupt or incomplete"), "{log}");
+            self.start(index);
+        }
+    }
+
     fn status(&self, index: usize) -> ClusterStatus {
         self.members.status(index)
     }
