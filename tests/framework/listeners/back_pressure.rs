@@ -1,7 +1,13 @@
 //! A healthy message whose handler meets a full destination.
 
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
 use corriere::prelude::*;
-use corriere_tests::client_helpers::wait_until;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, SendOptions};
+use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 
 #[corriere::test]
 async fn message_keeps_its_place_when_the_broker_crashes_during_its_delay(app: TestApp) {
@@ -43,4 +49,33 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
     let stats = app.settled(ask).await;
     stats.dead_lettered().times(1).delayed().times(1);
     assert!(stats.failures()[1].ends_with("has not accepted the request"), "{:?}", stats.failures());
+}
+
+/// The runtime has one thread, so the broker's answer cannot arrive between the commit and the close.
+#[tokio::test]
+async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_its_commit_arrives() {
+    let config = "broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }";
+    let app = TestApp::new().config(config).start().await;
+    app.send("out", &0).await;
+    app.send("in", &1).await;
+    let broker = Arc::new(app.broker().clone());
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default()).await.unwrap();
+    let connection = ConnectionFactory::from_url(&acceptor.url()).unwrap().create_connection().await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let pipeline = session.pipeline().unwrap();
+    let consumer = session.create_consumer(&queue("in")).await.unwrap();
+    let delivery = next(&consumer).await;
+
+    pipeline.begin(false);
+    let mut reply = Arc::new(Message::text("reply"));
+    let input =
+        pipeline.hand_over(&delivery, Some((&queue("out"), &mut reply, &SendOptions::default()))).unwrap();
+    let inputs = [&input];
+    let mut settled = pin!(pipeline.settle(&inputs));
+    assert!(settled.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    pipeline.close_consumer(&input);
+    assert!(or_timeout(settled).await.unwrap_err().error.is_full());
+
+    assert_eq!(app.take_one::<u32>("in").await, 1);
 }
