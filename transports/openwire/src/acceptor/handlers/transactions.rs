@@ -2,7 +2,6 @@
 
 use corriere_core::TransactionId;
 use corriere_core::provider::{AcceptorCommand, Command, Confirmation, ProviderError};
-use corriere_core::xa::XaCode;
 
 use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
@@ -121,7 +120,7 @@ impl Connection {
         responder: Responder,
         outcome: Result<Confirmation, ProviderError>,
     ) {
-        if !matches!(outcome, Err(ProviderError::Xa { code: XaCode::Protocol, .. })) {
+        if !matches!(outcome, Err(ProviderError::NotPrepared { .. })) {
             return self.on_xa_response(None, responder, outcome);
         }
         let command = Command::Commit { transaction, one_phase: true };
