@@ -434,7 +434,7 @@ impl Pipeline {
             }
             let commit = Command::Commit { transaction: id, one_phase: true };
             if let Err(error) = session.connection.submit(commit).await {
-                let is_held = !is_transacted || session.take_back(inputs);
+                let is_held = !is_transacted || session.take_back(inputs, &error);
                 let is_rolled_back = matches!(error, ProviderError::RolledBack { .. });
                 // Without a transacted session, a duplicate is allowed but a lost output is not.
                 let can_retry = !is_transacted || (is_rolled_back && is_held);
@@ -770,12 +770,23 @@ impl SessionInner {
 
     /// Marks `inputs` as unsettled again after a failed commit. Returns `false` if their consumer has closed, in
     /// which case the broker may have requeued the messages.
-    fn take_back(&self, inputs: &[&Input]) -> bool {
-        let Some((subscription, _)) = inputs.first().map(|input| input.delivery.position()) else {
+    fn take_back(&self, inputs: &[&Input], error: &ProviderError) -> bool {
+        let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else { return false };
+        let ((subscription, first), (_, last)) = (first.delivery.position(), last.delivery.position());
+        let state = &mut *self.state.lock();
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            // If the close arrived after the rollback, the broker still waits for the outcome of these deliveries.
+            // Without a tracker, nothing else can release them.
+            let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
+            drop(self.acknowledge(
+                subscription,
+                first,
+                last,
+                AckKind::Redelivered { delay: None, cause },
+                None,
+            ));
             return false;
         };
-        let state = &mut *self.state.lock();
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
         for input in inputs {
             tracker.unsettled.insert(input.delivery.position().1);
         }
