@@ -52,7 +52,9 @@ fn check_examples(pages: &Pages) -> Result<()> {
     let mut violations = Vec::new();
     let mut examples = 0;
     for (item, html) in pages {
-        for example in elements(html, "<pre class=\"rust rust-example-rendered", "</pre>") {
+        // The methods of a `Deref` target, such as a slice, come with that type's own examples.
+        let own: String = html.split("<h2 id=\"").filter(|part| !part.starts_with("deref-methods")).collect();
+        for example in elements(&own, "<pre class=\"rust rust-example-rendered", "</pre>") {
             examples += 1;
             let code = text(example);
             for line in code.lines().filter(|line| line.contains("corriere_")) {
