@@ -191,12 +191,16 @@ impl Cluster {
     /// message.
     pub(crate) fn send_at_risk(&mut self, clients: &mut Clients, pair: [usize; 2]) -> Id {
         self.broker_suffix = "-hidden";
-        pair.into_iter().for_each(|index| self.start(index));
+        for index in pair {
+            self.start(index);
+        }
         let first = clients.send_at_risk(&self.broker_urls());
         wait_until("both have applied the messages", || {
             self.status(pair[0]).applied == self.status(pair[1]).applied
         });
-        pair.into_iter().for_each(|index| self.crash(index, CrashMode::Process));
+        for index in pair {
+            self.crash(index, CrashMode::Process);
+        }
         self.broker_suffix = "";
         first
     }

@@ -46,9 +46,13 @@ impl Testbed for Processes<'_> {
 
     fn send_at_risk(&mut self, pair: [usize; 2]) {
         let known = self.members.hide_from_clients();
-        pair.into_iter().for_each(|index| self.start(index));
+        for index in pair {
+            self.start(index);
+        }
         self.clients.rust.send_at_risk(&self.members.broker_urls());
-        pair.into_iter().for_each(|index| self.kill(index));
+        for index in pair {
+            self.kill(index);
+        }
         self.members.ports = known;
     }
 }
