@@ -1,0 +1,219 @@
+//! The traits that a provider implements.
+
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::provider::{Capability, ProviderError, SubscriptionKind};
+use corriere_core::{Destination, Message};
+use tokio::time::Instant;
+
+use crate::context::Context;
+use crate::subscription::Subscription;
+use crate::window::{Incoming, Window};
+
+/// The address of a broker, and what is known about the broker without connecting.
+#[async_trait]
+pub trait Driver: Debug + Send + Sync + 'static {
+    /// The connection type.
+    type Link: Link;
+
+    /// The broker's name in errors and logs, such as `RabbitMQ`.
+    const NAME: &'static str;
+
+    /// The features that depend on the broker. The kit rejects the use of any that are missing, and adds those that
+    /// it implements alone, such as the acknowledgement modes. With [`Capability::Selectors`], the kit filters topic
+    /// subscriptions in the client. It always rejects a selector on a queue.
+    const CAPABILITIES: &'static [Capability];
+
+    /// The number of messages that each worker of a listener prefetches, unless the listener sets `prefetch`.
+    const PREFETCH: u32 = 250;
+
+    /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected
+    /// composite destinations, virtual and advisory topics, consumer priorities and wildcards in queue names.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::InvalidDestination`] if the broker cannot represent the name.
+    fn check_destination(&self, _destination: &Destination) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Connects and logs in with [`Context::options`]. Dropping the future must not leak a connection.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::Unreachable`] if a retry may help, or [`ProviderError::Security`].
+    async fn connect(&self, context: Arc<Context>) -> Result<Self::Link, ProviderError>;
+}
+
+/// A connection to a broker. Dropping it without [`Self::close`] must look like a crash to the broker.
+///
+/// One task calls [`Self::publish`], and another calls the other async methods. Each makes one call at a time. An
+/// error fails only its operation, except for [`ProviderError::ConnectionLost`], which ends the connection. The
+/// application then opens a new one.
+#[async_trait]
+pub trait Link: Send + Sync + 'static {
+    /// An encoded message with its destination.
+    type Record: Send + 'static;
+    /// The consumer type.
+    type Receiver: Receiver;
+
+    /// Encodes a message on the sender's task.
+    ///
+    /// # Errors
+    /// Fails if the broker could never accept the message, for example because of its size.
+    fn encode(&self, destination: &Destination, message: &Message) -> Result<Self::Record, ProviderError>;
+
+    /// Encodes `letter`, a copy of a failed message with the `dlq*` properties. Override this method to preserve
+    /// parts of the original that a [`Message`] cannot represent, or to fit the letter into a size limit.
+    ///
+    /// # Errors
+    /// After an error, the kit logs it, leaves the original unacknowledged, and tries again.
+    fn encode_dead_letter(
+        &self,
+        destination: &Destination,
+        letter: &Message,
+        _original: &<Self::Receiver as Receiver>::Tag,
+    ) -> Result<Self::Record, ProviderError> {
+        self.encode(destination, letter)
+    }
+
+    /// Creates the destinations if necessary, and starts to send the records. Returns as soon as the next batch
+    /// cannot overtake them. The kit drops this future or the [`Confirm`] one second after [`Batch::deadline`].
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::ResourceExhausted`], here or from the [`Confirm`], if waiting may help. Such an error
+    /// does not cost a listener's input a delivery attempt.
+    async fn publish(&self, batch: Batch<Self::Record>) -> Result<Confirm, ProviderError>;
+
+    /// Creates the queue or subscription if necessary, and opens it. A subscription must receive every message
+    /// that is sent after this method has returned. The connection's consumers of one queue or named subscription
+    /// share one receiver, and the kit closes it before it opens the next.
+    ///
+    /// # Errors
+    /// Returns [`Context::subscription_in_use`] if the subscription has another topic and cannot be replaced.
+    async fn subscribe(&self, subscription: &Subscription) -> Result<Self::Receiver, ProviderError>;
+
+    /// Deletes a durable subscription that this connection is not using.
+    ///
+    /// # Errors
+    /// Returns [`Context::unknown_subscription`] or [`Context::subscription_in_use`].
+    async fn unsubscribe(&self, _kind: &SubscriptionKind) -> Result<(), ProviderError> {
+        Err(ProviderError::Unsupported(Capability::DurableSubscriptions))
+    }
+
+    /// Creates a temporary destination, and returns it with its final name.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the destination.
+    async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
+        Ok(proposed)
+    }
+
+    /// Deletes a temporary destination of this connection that has no open consumers.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the request.
+    async fn delete_temporary(&self, _destination: &Destination) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Deletes the remaining temporary destinations, and disconnects. All receivers have been closed, and all
+    /// batches have completed.
+    async fn close(&self) {}
+}
+
+/// One message, or the messages of one transaction.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Batch<R> {
+    /// The messages in the order of their sends. Never empty.
+    pub records: Vec<R>,
+    /// The time at which the send timeout ends.
+    pub deadline: Instant,
+    /// Whether the batch is a transaction, which must not fail because a temporary destination has been deleted.
+    pub is_transaction: bool,
+}
+
+/// A future that completes when the broker has stored every record of a [`Batch`].
+pub type Confirm = Pin<Box<dyn Future<Output = Result<(), ProviderError>> + Send>>;
+
+/// A consumer of one queue or subscription on the broker.
+///
+/// One task owns the receiver and repeats these steps:
+///
+/// 1. It waits for [`Self::receive`], a command of the application or a timer.
+/// 2. It dispatches the messages in the [`Window`] to the local consumers.
+/// 3. It calls [`Self::acknowledge`], [`Self::retry_later`], [`Self::extend`] and [`Self::release`] as needed.
+/// 4. It calls [`Self::adjust`], and then confirms the application's commands.
+///
+/// Only `receive` is ever cancelled, unless the connection ends.
+///
+/// # Errors
+/// An error from any method ends the connection, so that the broker redelivers what was not acknowledged. Before the
+/// first message, an error other than [`ProviderError::ConnectionLost`] ends only the local consumers.
+#[async_trait]
+pub trait Receiver: Send + 'static {
+    /// What the provider needs to settle a message, such as a delivery tag or an offset.
+    type Tag: Send + Sync + 'static;
+
+    /// Waits for messages and pushes them into `window`, or returns without any to get [`Self::adjust`] called. Must
+    /// be cancel safe.
+    ///
+    /// The kit also calls this method while [`Window::room`] is 0, so that the receiver can serve its connection.
+    /// The receiver must then stop asking the broker for more, but may push what was already on its way.
+    async fn receive(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
+
+    /// Pushes the messages that the broker has now, until [`Window::has_demand`] is `false`. Does not wait for new
+    /// messages. This implements a receive that does not wait, and the end of a receive timeout.
+    async fn drain(&mut self, window: &mut Window<Self::Tag>) -> Result<(), ProviderError>;
+
+    /// Removes messages that have been consumed or dead-lettered, in any order. The receiver may send the
+    /// acknowledgements later, but before [`Self::close`] returns.
+    async fn acknowledge(
+        &mut self,
+        tags: Vec<Self::Tag>,
+        window: &mut Window<Self::Tag>,
+    ) -> Result<(), ProviderError>;
+
+    /// Returns messages to the broker, oldest first, because no local consumer wants them. Their
+    /// [`failures`](Incoming::failures) are up to date.
+    async fn release(
+        &mut self,
+        messages: Vec<Incoming<Self::Tag>>,
+        window: &mut Window<Self::Tag>,
+    ) -> Result<(), ProviderError>;
+
+    /// Does work that must not be cancelled, such as requesting messages, pausing or committing offsets.
+    async fn adjust(&mut self, _window: &mut Window<Self::Tag>) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Returns `true` if the receiver has reserved more at the broker than the local consumers need. If that lasts
+    /// for five seconds, or the last consumer ends, the kit calls [`Self::release`], even with no messages.
+    fn has_surplus(&self, _window: &Window<Self::Tag>) -> bool {
+        false
+    }
+
+    /// Asks the broker to count a delivery and to redeliver the message after `delay`. Returns `false` if it cannot,
+    /// in which case the message waits in the window. The kit offers only failures that count as an attempt, under a
+    /// non-blocking policy, of messages without a key.
+    async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
+        Ok(false)
+    }
+
+    /// Returns the time between calls to [`Self::extend`], or `None` if the broker has no acknowledgement timeout.
+    fn extend_interval(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Restarts the acknowledgement timeout of every message that the kit holds.
+    async fn extend(&mut self, _tags: Vec<&Self::Tag>) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Sends the outstanding acknowledgements, returns the `unsettled` messages to the broker, and stops consuming.
+    /// Also deletes a [private](Subscription::is_private) subscription.
+    async fn close(&mut self, unsettled: Vec<Incoming<Self::Tag>>) -> Result<(), ProviderError>;
+}

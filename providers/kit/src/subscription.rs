@@ -1,0 +1,29 @@
+//! The description of what a receiver consumes.
+
+use corriere_core::Destination;
+use corriere_core::provider::{LagGauge, SubscriptionKind};
+
+/// A queue or a topic subscription to consume.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Subscription {
+    /// The queue or topic. Only a topic can have wildcards.
+    pub destination: Destination,
+    /// The subscription's name and lifetime. A [`SubscriptionKind::Durable`] name is scoped to the connection's client
+    /// id, which the kit has checked to be present.
+    pub kind: SubscriptionKind,
+    /// Whether the broker must deliver to only one receiver at a time.
+    pub is_exclusive: bool,
+    /// Whether a new subscription starts with the messages that the topic has retained.
+    pub is_retroactive: bool,
+    /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from any task.
+    pub lag: LagGauge,
+}
+
+impl Subscription {
+    /// Returns `true` for a topic subscription without a name, which ends with its only consumer.
+    #[must_use]
+    pub fn is_private(&self) -> bool {
+        self.destination.is_topic() && self.kind.name().is_none()
+    }
+}
