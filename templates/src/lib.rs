@@ -6,6 +6,7 @@ pub mod converter;
 pub mod outboxes;
 #[doc(hidden)]
 pub mod requests;
+pub mod send_middleware;
 #[doc(hidden)]
 pub mod telemetry;
 mod template;

@@ -9,3 +9,4 @@ mod docs;
 mod outbox;
 mod responders;
 mod sagas;
+mod send_middleware;

@@ -24,6 +24,9 @@ mod request_reply {}
 #[doc = include_str!("../../docs/guide/converters.md")]
 mod converters {}
 
+#[doc = include_str!("../../docs/guide/send-middleware.md")]
+mod send_middleware {}
+
 #[doc = include_str!("../../docs/guide/advisories.md")]
 mod advisories {}
 

@@ -12,4 +12,8 @@ pub struct ApplicationConfig {
     /// linker omitted because nothing references it. Disabled listeners count as present.
     #[key(expects = "a list of listener ids")]
     pub required_listeners: Option<Setting<Vec<String>>>,
+    /// Headers that are copied from the message that a handler processes to the messages that it sends, unless they
+    /// already have them. Accepts property names, `JMSCorrelationID` and `JMSXGroupID`.
+    #[key(expects = "a list of header names")]
+    pub propagate_headers: Option<Setting<Vec<String>>>,
 }

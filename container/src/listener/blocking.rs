@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_templates::MessageConverter;
+use corriere_templates::send_middleware::Inputs;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::Span;
@@ -23,6 +24,8 @@ pub async fn call_blocking(
     let converter = invocation.converter().clone();
     let (span, container) = (Span::current(), ContainerId::current());
     let call = move || session.run_blocking_handler(|| span.in_scope(|| function(&*converter)));
+    let inputs = Inputs::current();
+    let call = move || inputs.sync_scope(call);
     let call = move || match container {
         Some(container) => container.sync_scope(call),
         None => call(),

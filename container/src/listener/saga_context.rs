@@ -5,6 +5,7 @@ use std::sync::Arc;
 use corriere_core::{Destination, Message};
 use corriere_sql::Inbox;
 use corriere_templates::DestinationResolver;
+use corriere_templates::send_middleware::SendChain;
 use parking_lot::Mutex;
 
 use super::SagaInput;
@@ -15,6 +16,7 @@ pub(crate) struct SagaContext {
     /// The listener's destination.
     destination: Destination,
     pub(crate) resolver: Arc<dyn DestinationResolver>,
+    pub(crate) send_chain: SendChain,
     /// The step's transaction, until the method takes it as an `Inbox` argument. The mutex is never locked. It
     /// exists only so that `Invocation` implements `Sync`.
     pub(crate) inbox: Mutex<Option<Inbox>>,
@@ -40,8 +42,9 @@ impl SagaContext {
         input: Option<SagaInput>,
         destination: Destination,
         resolver: Arc<dyn DestinationResolver>,
+        send_chain: SendChain,
     ) -> Self {
-        Self { input, destination, resolver, inbox: Mutex::default(), target: None }
+        Self { input, destination, resolver, send_chain, inbox: Mutex::default(), target: None }
     }
 
     /// Returns the queue through which a stored copy of `message` reaches its method and nobody else.

@@ -105,6 +105,7 @@ pub(super) async fn handle(
         // Pinning the future keeps each wrapper from storing and copying it.
         let handled =
             pin!(call_and_settle(shared, busy.worker, chain, session, pipeline, deliveries, &mut invocation));
+        let handled = pin!(shared.settings.send_chain.inputs(deliveries).scope(handled));
         shared.id.scope(session.run_handler(handled)).instrument(span.clone()).await
     };
     let session_state = match (progress, settler) {
@@ -339,7 +340,7 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
     Settlement { outcome, failure: Some(failure.text), panicked: failure.panicked, session_state }
 }
 
-/// Addresses a reply. Returns `None` if it has nowhere to go.
+/// Addresses a reply and runs the send middleware. Returns `None` if it has nowhere to go.
 fn prepare_reply(
     shared: &Shared,
     delivery: &Delivery,
@@ -367,7 +368,8 @@ fn prepare_reply(
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
-    let observation = SendObservation::start(destination, &mut reply);
+    let span = shared.settings.send_chain.run(destination, &mut reply)?;
+    let observation = SendObservation::start(span, destination, &reply);
     let (destination, options) = (destination.clone(), options.or(&shared.settings.reply_options));
     Ok(Some(Box::new(PreparedReply { destination, message: Arc::new(reply), options, observation })))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
 use corriere_core::{AcknowledgeMode, Delivery, Error};
+use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
 
 use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};
@@ -114,11 +115,15 @@ impl Failure {
             return;
         }
         let options = settings.reply_options.clone().with_timeout(FAILURE_REPLY_TIMEOUT);
-        // The worker's session may be transacted, and its transaction has been rolled back.
         let send = async {
+            let inputs = settings.send_chain.inputs(std::slice::from_ref(delivery));
+            let span = inputs.sync_scope(|| settings.send_chain.run(destination, &mut reply))?;
+            // The worker's session may be transacted, and its transaction has been rolled back.
             let session = delivery.session().connection().create_session(AcknowledgeMode::Auto).await?;
+            let observation = SendObservation::start(span, destination, &reply);
             let sent = session.send_owned(destination, reply, &options).await;
-            session.close().await.and(sent)
+            observation.finish(&sent);
+            session.close().await.and(sent).map_err(TemplateError::Client)
         };
         if let Err(error) = send.await {
             tracing::warn!(%destination, %error, "cannot report the failure to the sender of the request");

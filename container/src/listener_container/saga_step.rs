@@ -15,7 +15,12 @@ use crate::saga::{Custody, FailedStep};
 pub(super) fn context(shared: &Shared) -> Box<SagaContext> {
     let Shared { listener, settings, .. } = shared;
     let resolver = Arc::clone(&settings.destination_resolver);
-    Box::new(SagaContext::new(listener.saga_input, settings.destination.clone(), resolver))
+    Box::new(SagaContext::new(
+        listener.saga_input,
+        settings.destination.clone(),
+        resolver,
+        settings.send_chain.clone(),
+    ))
 }
 
 /// Runs after the middleware has succeeded, and before the commit.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use corriere_core::provider::SubscriptionKind;
 use corriere_core::{Clock, ConnectionFactory, Destination, Selector, SendOptions};
+use corriere_templates::send_middleware::SendChain;
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
 use tokio_util::sync::CancellationToken;
 
@@ -68,6 +69,9 @@ pub struct ContainerSettings {
     /// The token that is cancelled when handlers may begin to run. Default: none, so they run at once.
     #[doc(hidden)]
     pub started: Option<CancellationToken>,
+    /// The application's send middleware. Default: only tracing.
+    #[doc(hidden)]
+    pub send_chain: SendChain,
 }
 
 impl ContainerSettings {
@@ -101,6 +105,7 @@ impl ContainerSettings {
             clock: Clock::system(),
             observer: None,
             started: None,
+            send_chain: SendChain::default(),
         }
     }
 

@@ -366,6 +366,8 @@ impl Settler {
     async fn resolve(&self, finished: &Finished, error: ListenerError) -> Failure {
         let resolve =
             pin!(Failure::resolve(error, &finished.invocation, self.chain.error_handler.as_deref()));
+        let inputs = self.shared.settings.send_chain.inputs(finished.invocation.deliveries());
+        let resolve = pin!(inputs.scope(resolve));
         let resolve = self.shared.id.scope(self.pipeline.handle_rejection(resolve));
         resolve.instrument(finished.span.clone()).await
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{DiscardReason, Message, SendOptions, Timestamp};
-use corriere_sql::saga::{Envelope, EventKind, Instance, SagaStore, Status, Step};
+use corriere_sql::saga::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
 use corriere_sql::{InboxError, InboxTransaction, Outbox};
 use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
@@ -277,15 +277,16 @@ impl SagaCall {
     ) -> Result<(), ListenerError> {
         let context = context(invocation)?;
         self.step.is_shared = context.inbox.get_mut().take().is_none();
-        let resolver = Arc::clone(&context.resolver);
+        let (resolver, send_chain) = (Arc::clone(&context.resolver), context.send_chain.clone());
         if let Some(state) = state {
             write_state(&mut self.step.instance, &state)?;
         }
         for (destination, message) in saga.sends {
             let destination = destination.resolve(&*resolver).map_err(ListenerError::dead_letter)?;
             let mut message = message.map_err(ListenerError::dead_letter)?;
+            let span = send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
-            let observation = SendObservation::start(&destination, &mut message);
+            let observation = SendObservation::start(span, &destination, &message);
             let sent = invocation.session().send_owned(&destination, message, &SendOptions::default()).await;
             observation.finish(&sent);
             sent?;
@@ -325,7 +326,9 @@ impl SagaCall {
         let queue = context(invocation)?
             .timeout_queue(saga, method)
             .ok_or_else(|| refuse("its queue has an invalid name"))?;
-        Ok(instance.set_timeout(method, &queue, due_at, json, invocation.message())?)
+        let mut message = timeout_message(json, invocation.message());
+        let _span = context(invocation)?.send_chain.run(&queue, &mut message)?;
+        Ok(instance.set_timeout(method, &queue, due_at, message)?)
     }
 
     /// Adds an event to the history, and gives the step to the container, which commits it.

@@ -9,7 +9,7 @@ use crate::outbox::keys;
 const INSTANCE_KEY: &str = "corriereSagaKey";
 const METHOD: &str = "corriereSagaMethod";
 /// The id of one setting of a timeout.
-const TIMEOUT_ID: &str = "corriereSagaTimeout";
+pub(super) const TIMEOUT_ID: &str = "corriereSagaTimeout";
 /// The destination of the original of a copy.
 const SOURCE: &str = "corriereSagaSource";
 
@@ -57,7 +57,8 @@ pub(super) fn strip(message: &mut Message) {
 }
 
 /// Creates a timeout message that has the headers of `cause`, except for those that describe its body or its delivery.
-pub(super) fn timeout(id: &str, json: String, cause: &Message) -> Message {
+#[must_use]
+pub fn timeout_message(json: String, cause: &Message) -> Message {
     let mut message = Message::text(json);
     for (name, value) in cause.properties().iter() {
         let is_from_provider = name.starts_with("JMS") && name != GROUP_ID;
@@ -65,7 +66,6 @@ pub(super) fn timeout(id: &str, json: String, cause: &Message) -> Message {
             message.properties_mut_unchecked().set_unchecked(name, value.clone());
         }
     }
-    message.properties_mut_unchecked().set_unchecked(TIMEOUT_ID, id.into());
     let headers = message.headers_mut();
     headers.correlation_id = reply_correlation_id(cause).map(Into::into);
     headers.reply_to.clone_from(&cause.headers().reply_to);

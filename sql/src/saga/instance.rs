@@ -268,8 +268,7 @@ impl Instance {
         self.changes.extend(timeouts.chain(self.record.failed.drain(..)).map(Change::Delete));
     }
 
-    /// Makes `queue` receive a timeout message for `method` at `due_at`, instead of any earlier one. It has the body
-    /// `json` and the headers of `cause`.
+    /// Makes `queue` receive `message` as the timeout of `method` at `due_at`, instead of any earlier one.
     ///
     /// # Errors
     /// Fails if the message cannot be encoded.
@@ -278,15 +277,11 @@ impl Instance {
         method: &str,
         queue: &Destination,
         due_at: Timestamp,
-        json: String,
-        cause: &Message,
+        mut message: Message,
     ) -> sqlx::Result<()> {
         self.cancel_timeout(method);
         let id = ConnectionId::unique().to_string();
-        let mut message = envelope::timeout(&id, json, cause);
-        if let Some(traceparent) = &self.record.traceparent {
-            message.properties_mut_unchecked().set_unchecked("traceparent", traceparent.as_str().into());
-        }
+        message.properties_mut_unchecked().set_unchecked(envelope::TIMEOUT_ID, id.as_str().into());
         self.hold(timeout_row(method), due_at, method, queue, message, &id)?;
         self.record.timeouts.insert(method.to_owned(), (due_at.0, id));
         Ok(())

@@ -24,7 +24,7 @@ use sqlx::AnyPool;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::envelope::Envelope;
+pub use self::envelope::{Envelope, timeout_message};
 pub use self::instance::{Instance, MAX_QUEUED_MESSAGES, Place};
 use self::operations::CachedCounts;
 pub use self::operations::{InstanceCount, InstanceSummary};

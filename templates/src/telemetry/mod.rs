@@ -36,14 +36,14 @@ pub struct SendObservation {
 }
 
 impl SendObservation {
-    /// Starts a span that follows the OpenTelemetry messaging conventions, and writes the span's trace
-    /// context to `message`.
+    /// Starts to observe the send of `message`, for which the send middleware has returned `span`.
     #[must_use]
-    pub fn start(destination: &Destination, message: &mut Message) -> Self {
-        let span = send_span(destination, message);
-        #[cfg(feature = "opentelemetry")]
-        if !span.is_disabled() {
-            propagation::inject(&span, message);
+    #[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
+    pub fn start(span: Span, destination: &Destination, message: &Message) -> Self {
+        if !span.is_disabled()
+            && let Some(id) = &message.headers().correlation_id
+        {
+            span.record("messaging.message.conversation_id", &**id);
         }
         Self {
             span,
@@ -66,7 +66,8 @@ impl SendObservation {
     }
 }
 
-fn send_span(destination: &Destination, message: &Message) -> Span {
+/// Starts a span that follows the OpenTelemetry messaging conventions.
+pub(crate) fn send_span(destination: &Destination) -> Span {
     // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
@@ -85,7 +86,7 @@ fn send_span(destination: &Destination, message: &Message) -> Span {
         messaging.destination.name = destination.name(),
         messaging.destination.temporary = destination.is_temporary().then_some(true),
         messaging.message.id = Empty,
-        messaging.message.conversation_id = message.headers().correlation_id.as_deref(),
+        messaging.message.conversation_id = Empty,
     )
 }
 

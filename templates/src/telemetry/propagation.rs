@@ -33,7 +33,7 @@ pub fn add_link(span: &Span, message: &Message) {
 }
 
 /// Writes the trace context of `span` to the properties of the outgoing `message`.
-pub(super) fn inject(span: &Span, message: &mut Message) {
+pub(crate) fn inject(span: &Span, message: &mut Message) {
     // A message that is forwarded outside of any span stays in its original trace.
     if Span::current().is_none() {
         set_parent(span, message);

@@ -7,6 +7,7 @@ use corriere_core::{Destination, Error, MessageError, MessageId};
 use thiserror::Error;
 
 use crate::converter::ConversionError;
+use crate::send_middleware::SendMiddlewareError;
 
 /// An error from building or using a template.
 #[derive(Debug, Error)]
@@ -35,6 +36,9 @@ pub enum TemplateError {
     /// A message creator, a post-processor or a session callback failed.
     #[error("template callback failed: {0}")]
     Callback(#[source] Box<dyn StdError + Send + Sync>),
+    /// A send middleware rejected the message.
+    #[error(transparent)]
+    Middleware(#[from] SendMiddlewareError),
     /// No reply arrived in time. The responder may still process the request.
     #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", if *.was_accepted { "" } else { ": the broker has not accepted the request" })]
     ReplyTimeout {

@@ -121,7 +121,7 @@ impl<D> SendBuilder<'_, D> {
         let options = options.with_synchronous(true);
         let messages: Vec<_> = messages
             .into_iter()
-            .map(|message| self.prepare(message).map(Arc::new))
+            .map(|message| self.prepare(&destination, message))
             .collect::<Result<_, _>>()?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
         // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
@@ -162,7 +162,7 @@ impl<D> SendBuilder<'_, D> {
         }
         let (destination, options) = self.resolve()?;
         let options = options.with_synchronous(true);
-        let message = self.prepare(message)?;
+        let message = self.prepare(&destination, message)?;
         let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
         let send = start(async move {
             let result = transmit(&session, &destination, message, &options).await;

@@ -1,5 +1,7 @@
 //! The template's request/reply operations.
 
+use std::sync::Arc;
+
 use corriere_core::{Message, Session};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -101,7 +103,7 @@ impl<D> SendBuilder<'_, D> {
         let (destination, options) = self.resolve()?;
         // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
         let options = options.with_synchronous(true);
-        let mut request = self.prepare(request)?;
+        let mut request = self.prepare(&destination, request)?;
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;
         let timed_out = |was_accepted| TemplateError::ReplyTimeout {
@@ -122,10 +124,10 @@ impl<D> SendBuilder<'_, D> {
         let deadline = clock.steady().saturating_add(timeout.saturating_sub(start.elapsed()));
 
         let (mut registration, reply) = replies.register();
-        let headers = request.headers_mut();
+        let headers = Arc::make_mut(&mut request.message).headers_mut();
         headers.reply_to = Some(queue);
         let caller_id = headers.correlation_id.replace(registration.correlation_id());
-        let _awaited = AwaitGuard::register(&destination, &request);
+        let _awaited = AwaitGuard::register(&destination, &request.message);
         let mut was_accepted = false;
         let exchange = async {
             let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;

@@ -13,6 +13,7 @@ use corriere_core::{
     Value,
 };
 use serde::Serialize;
+use tracing::Span;
 
 use super::JmsTemplate;
 use super::destination::DestinationRef;
@@ -23,6 +24,13 @@ use crate::converter::{ConversionError, MessageConverter};
 use crate::telemetry::SendObservation;
 
 type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError> + Send + 'a>;
+
+/// A message that has passed the send middleware.
+pub(super) struct Prepared {
+    /// On the heap, because each nested future would otherwise store a copy of it.
+    pub(super) message: Arc<Message>,
+    span: Span,
+}
 
 /// A builder for one send, created by [`JmsTemplate::to`] or [`JmsTemplate::send_builder`].
 ///
@@ -174,7 +182,7 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     /// Sets a callback that can modify or replace the message just before it is sent. It runs after
-    /// conversion and after the builder's properties are applied.
+    /// conversion and after the builder's properties are applied, and before any send middleware.
     pub fn post_process(
         mut self,
         process: impl FnMut(Message) -> Result<Message, TemplateError> + Send + 'a,
@@ -220,7 +228,7 @@ impl<'a, D> SendBuilder<'a, D> {
         let mut lease = self.template.sessions.lease(Purpose::Callback, self.template.propagation).await?;
         let outcome = async {
             let message = create(lease.lend()).await?;
-            let message = self.prepare(message)?;
+            let message = self.prepare(&destination, message)?;
             Ok(transmit(lease.session(), &destination, message, &options).await?)
         }
         .await;
@@ -235,10 +243,12 @@ impl<'a, D> SendBuilder<'a, D> {
         create: impl FnOnce(&(dyn MessageConverter + 'static)) -> Result<Message, ConversionError>,
     ) -> Result<(MessageId, Message), TemplateError> {
         let (destination, options) = self.resolve()?;
-        let mut message = self.prepare(create(&*self.template.settings.converter)?)?;
+        let message = create(&*self.template.settings.converter)?;
+        let Prepared { message, span } = self.prepare(&destination, message)?;
+        let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
         set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
-        SendObservation::start(&destination, &mut message).finish(&Ok(id.clone()));
+        SendObservation::start(span, &destination, &message).finish(&Ok(id.clone()));
         Ok((id, message))
     }
 
@@ -246,11 +256,13 @@ impl<'a, D> SendBuilder<'a, D> {
         &mut self,
         message: Message,
     ) -> impl Future<Output = Result<MessageId, TemplateError>> {
-        // The message moves to the heap first, because each nested future would otherwise store a copy of it.
-        let prepared = self.resolve().and_then(|resolved| Ok((resolved, Arc::new(self.prepare(message)?))));
+        let prepared = self.resolve().and_then(|(destination, options)| {
+            let message = self.prepare(&destination, message)?;
+            Ok((destination, options, message))
+        });
         let template = self.template;
         async move {
-            let ((destination, options), message) = prepared?;
+            let (destination, options, message) = prepared?;
             let lease = template.sessions.lease(Purpose::Send, template.propagation).await?;
             let outcome = transmit(lease.session(), &destination, message, &options).await;
             lease.settle(outcome.map_err(Into::into)).await
@@ -267,8 +279,12 @@ impl<'a, D> SendBuilder<'a, D> {
         Ok((destination, options))
     }
 
-    /// Applies the builder's properties, headers and post-processor to `message`.
-    pub(super) fn prepare(&mut self, mut message: Message) -> Result<Message, TemplateError> {
+    /// Applies the builder's properties, headers and post-processor to `message`, and then the send middleware.
+    pub(super) fn prepare(
+        &mut self,
+        destination: &Destination,
+        mut message: Message,
+    ) -> Result<Prepared, TemplateError> {
         for (name, value) in &self.properties {
             message.set_property(name, value.clone())?;
         }
@@ -284,10 +300,11 @@ impl<'a, D> SendBuilder<'a, D> {
         if let Some(target) = &self.reply_to {
             message.headers_mut().reply_to = Some(self.template.settings.resolve(target)?);
         }
-        match &mut self.post_processor {
-            Some(process) => process(message),
-            None => Ok(message),
+        if let Some(process) = &mut self.post_processor {
+            message = process(message)?;
         }
+        let span = self.template.settings.send_chain.run(destination, &mut message)?;
+        Ok(Prepared { message: Arc::new(message), span })
     }
 }
 
@@ -311,11 +328,11 @@ impl<D> fmt::Debug for SendBuilder<'_, D> {
 pub(super) async fn transmit(
     session: &Session,
     destination: &Destination,
-    message: impl Into<Arc<Message>>,
+    prepared: Prepared,
     options: &SendOptions,
 ) -> Result<MessageId, Error> {
-    let mut message: Arc<Message> = message.into();
-    let observation = SendObservation::start(destination, Arc::make_mut(&mut message));
+    let Prepared { message, span } = prepared;
+    let observation = SendObservation::start(span, destination, &message);
     let result = session.send_owned(destination, message, options).await;
     observation.finish(&result);
     result

@@ -10,6 +10,7 @@ use super::destination::{DestinationRef, DestinationResolver, DynamicDestination
 use super::error::TemplateError;
 use super::session_pool::SessionPool;
 use crate::converter::{JsonConverter, MessageConverter};
+use crate::send_middleware::SendChain;
 
 /// How long a template waits for a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +40,7 @@ pub(super) struct Settings {
     pub(super) converter: Arc<dyn MessageConverter>,
     pub(super) resolver: Arc<dyn DestinationResolver>,
     pub(super) send_options: SendOptions,
+    pub(super) send_chain: SendChain,
 }
 
 impl Settings {
@@ -88,6 +90,7 @@ impl JmsTemplateBuilder {
                 converter: Arc::new(JsonConverter::new()),
                 resolver: Arc::new(DynamicDestinationResolver),
                 send_options: SendOptions::default(),
+                send_chain: SendChain::default(),
             },
         }
     }
@@ -141,6 +144,13 @@ impl JmsTemplateBuilder {
     /// Sets the default delivery mode, priority, time to live and send timeout.
     pub fn send_options(mut self, options: SendOptions) -> Self {
         self.settings.send_options = options;
+        self
+    }
+
+    /// Sets the application's send middleware.
+    #[doc(hidden)]
+    pub fn send_chain(mut self, chain: SendChain) -> Self {
+        self.settings.send_chain = chain;
         self
     }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
+use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -172,6 +173,13 @@ impl ApplicationBuilder {
     pub fn middleware<M: Middleware>(self, middleware: M) -> Self {
         let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
         self.named_bean(&name, ApplicationMiddleware(Arc::new(middleware)))
+    }
+
+    /// Adds middleware to every send of the application's templates, listeners and sagas. The middleware that is added
+    /// first runs first. [`SendMiddleware`] has an example.
+    pub fn send_middleware<M: SendMiddleware>(self, middleware: M) -> Self {
+        let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
+        self.named_bean(&name, SendLayer::new(middleware))
     }
 
     /// Registers middleware that listeners can select with `middleware = ["NAME"]`.

@@ -223,6 +223,7 @@ impl Planner<'_> {
         settings.send_to = send_to?;
         settings.reply_options = config.reply.send_options();
         settings.destination_resolver = Arc::new(self.configuration.destinations.clone());
+        settings.send_chain = self.send_chain();
         settings.clock = self.inputs.clock.clone();
         settings.acknowledge = config.acknowledge;
         // The destination's `consumer.prefetchSize` option overrides the container, but not the listener.

@@ -14,6 +14,7 @@ mod listeners;
 mod notice;
 #[cfg(feature = "sql")]
 mod sagas;
+mod send_chain;
 mod subscriptions;
 #[cfg(all(test, feature = "embedded"))]
 mod tests;
@@ -72,6 +73,7 @@ impl Plan {
         let beans = BeanPlan::default();
         let mut planner = Planner { configuration, inputs, factories, beans, problems, notices: Vec::new() };
         planner.check_listener_ids();
+        planner.check_propagated_headers();
         planner.beans();
         planner.data_sources();
         planner.templates();
@@ -238,6 +240,7 @@ impl Planner<'_> {
         // Only one connection can have the client id, and the durable listeners need it.
         JmsTemplate::builder(factory.without_client_id())
             .destination_resolver(Arc::new(self.configuration.destinations.clone()))
+            .send_chain(self.send_chain())
     }
 
     fn factory(

@@ -1,0 +1,98 @@
+//! Runs an application's send middleware.
+
+use std::any::type_name;
+use std::fmt;
+use std::sync::Arc;
+
+use corriere_core::panic::catch_panic_sync;
+use corriere_core::{Delivery, Destination, Message};
+use tracing::Span;
+
+use super::inputs::Inputs;
+use super::trace::Trace;
+use super::{Outgoing, SendMiddleware, SendMiddlewareError, SendRejection};
+use crate::telemetry::record_error;
+
+/// A middleware and the name under which errors report it.
+#[derive(Clone)]
+pub struct SendLayer {
+    name: &'static str,
+    middleware: Arc<dyn SendMiddleware>,
+}
+
+impl SendLayer {
+    /// Names `middleware` after its type.
+    #[must_use]
+    pub fn new<M: SendMiddleware>(middleware: M) -> Self {
+        Self { name: type_name::<M>(), middleware: Arc::new(middleware) }
+    }
+}
+
+impl fmt::Debug for SendLayer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// The middleware of an application. Every chain begins with tracing, including the default one. Cloning is cheap.
+#[derive(Clone, Debug, Default)]
+pub struct SendChain {
+    layers: Arc<[SendLayer]>,
+}
+
+impl SendChain {
+    /// Creates a chain that runs `layers` in order.
+    #[must_use]
+    pub fn new(layers: Vec<SendLayer>) -> Self {
+        Self { layers: layers.into() }
+    }
+
+    /// Returns the inputs of a handler of `deliveries`. They are copied only if there is middleware to read them.
+    #[must_use]
+    pub fn inputs(&self, deliveries: &[Delivery]) -> Inputs {
+        if self.layers.is_empty() { Inputs::default() } else { Inputs::of(deliveries) }
+    }
+
+    /// Passes `message` through the middleware, and returns the span of its send. Call this once per message.
+    ///
+    /// # Errors
+    /// Fails if a middleware rejects the message or panics. The caller must not send the message then.
+    pub fn run(&self, destination: &Destination, message: &mut Message) -> Result<Span, SendMiddlewareError> {
+        let mut outgoing = Outgoing { destination, message, inputs: &[], span: Span::none() };
+        // Tracing is not in `layers`, so that a send without other middleware makes no dynamic call.
+        Trace.on_send(&mut outgoing).map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
+        if self.layers.is_empty() {
+            return Ok(outgoing.span);
+        }
+
+        let inputs = Inputs::current();
+        let mut outgoing = Outgoing { inputs: inputs.messages(), ..outgoing };
+        make_writable(outgoing.message);
+        for layer in &*self.layers {
+            let reason = match catch_panic_sync(|| layer.middleware.on_send(&mut outgoing)) {
+                Ok(Ok(())) => continue,
+                Ok(Err(reason)) => reason,
+                Err(panic) => format!("it panicked: {panic}").into(),
+            };
+            return Err(reject(&outgoing, layer.name, reason));
+        }
+        Ok(outgoing.span)
+    }
+}
+
+fn reject(outgoing: &Outgoing<'_>, middleware: &'static str, source: SendRejection) -> SendMiddlewareError {
+    record_error(&outgoing.span, "rejected", &format!("rejected by `{middleware}`"));
+    SendMiddlewareError { middleware, destination: outgoing.destination.clone(), source }
+}
+
+/// Lets middleware change a forwarded message. In JMS, a received message is read-only until it is cleared.
+fn make_writable(message: &mut Message) {
+    if message.body_mut().is_err() {
+        let body = message.body().clone();
+        message.clear_body();
+        *message.body_mut().expect("a cleared body is writable") = body;
+    }
+    let properties = std::mem::take(message.properties_mut_unchecked());
+    message.clear_properties();
+    *message.properties_mut_unchecked() = properties;
+}
