@@ -18,5 +18,7 @@ pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Select
 pub use corriere_macros::{jms_listener, jms_listeners};
 #[cfg(feature = "sql")]
 pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
+#[cfg(feature = "protobuf")]
+pub use corriere_templates::Proto;
 pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
 pub use serde::{Deserialize, Serialize};

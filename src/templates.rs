@@ -10,6 +10,8 @@
 //! | [`CompositeConverter`] | Selected by content type |
 //! | [`TypeIdConverter`] | That of another converter, with a type id in a property |
 //!
+//! A `Proto<T>` (feature `protobuf`) is sent as Protobuf with any converter.
+//!
 //! ```
 //! use corriere::prelude::*;
 //!
@@ -29,6 +31,8 @@
 
 #[cfg(feature = "msgpack")]
 pub use corriere_templates::MessagePackConverter;
+#[cfg(feature = "protobuf")]
+pub use corriere_templates::Proto;
 pub use corriere_templates::converter::{MessageContext, Visit};
 pub use corriere_templates::{
     BytesConverter, Carries, CompositeConverter, ConversionError, DestinationRef, DestinationResolver,

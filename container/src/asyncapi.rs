@@ -117,6 +117,8 @@ impl Builder {
             let name = key(&payload.name.replace("::", "."));
             let message = &mut channel["messages"][&name];
             message["title"] = json!(payload.name);
+            #[cfg(feature = "protobuf")]
+            let content_type = protobuf_content_type(payload).or(content_type);
             if let Some(content_type) = content_type {
                 message["contentType"] = json!(content_type);
             }
@@ -156,6 +158,15 @@ fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
             && converter.matches_content_type(&message)
     });
     supported.next().filter(|_| supported.next().is_none())
+}
+
+/// Returns the media type of a `Proto<T>`, which does not depend on the converter.
+#[cfg(feature = "protobuf")]
+fn protobuf_content_type(payload: &PayloadType) -> Option<&'static str> {
+    use corriere_templates::converter::{PROTOBUF_CONTENT_TYPE, Proto};
+
+    let wrapper = std::any::type_name::<Proto<()>>().strip_suffix("()>")?;
+    payload.name.starts_with(wrapper).then_some(PROTOBUF_CONTENT_TYPE)
 }
 
 /// Escapes `name` for use as an AsyncAPI object key and in a `$ref` path.

@@ -13,6 +13,8 @@ mod template;
 
 #[cfg(feature = "msgpack")]
 pub use converter::MessagePackConverter;
+#[cfg(feature = "protobuf")]
+pub use converter::Proto;
 pub use converter::{
     BytesConverter, CompositeConverter, ConversionError, ConverterType, JsonConverter, MapConverter,
     MessageConverter, ObjectConverter, TextConverter, TypeIdConverter, TypeIds,

@@ -7,6 +7,7 @@
 mod admin;
 mod docs;
 mod outbox;
+mod protobuf;
 mod responders;
 mod sagas;
 mod send_middleware;

@@ -22,6 +22,7 @@ mod login;
 mod matrix;
 mod mqtt;
 mod programs;
+mod protobuf;
 mod security;
 mod selectors;
 mod soap;

@@ -24,6 +24,12 @@ mod request_reply {}
 #[doc = include_str!("../../docs/guide/converters.md")]
 mod converters {}
 
+#[doc = include_str!("../../docs/guide/protobuf.md")]
+mod protobuf {}
+
+#[doc = include_str!("../../docs/guide/evolving-payloads.md")]
+mod evolving_payloads {}
+
 #[doc = include_str!("../../docs/guide/send-middleware.md")]
 mod send_middleware {}
 

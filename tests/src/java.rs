@@ -19,7 +19,7 @@ use crate::process::KillOnDrop;
 /// Debian packages required by the Java programs.
 const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
                         libspring-messaging-java libslf4j-java libjackson2-databind-java libbtm-java \
-                        libgeronimo-j2ee-connector-1.5-spec-java libcommons-pool2-java";
+                        libgeronimo-j2ee-connector-1.5-spec-java libcommons-pool2-java libprotobuf-java";
 
 /// The jars on the class path, as named in Debian's `/usr/share/java`. They provide ActiveMQ, Spring and
 /// their dependencies.
@@ -42,6 +42,7 @@ const JARS: &[&str] = &[
     "jackson-annotations",
     "jackson-core",
     "jackson-databind",
+    "protobuf",
     "slf4j-api",
     "slf4j-nop",
     "jcl-over-slf4j",

@@ -32,6 +32,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libmqtt-client-java", "test -e /usr/share/java/mqtt-client.jar"),
+    ("libprotobuf-java", "test -e /usr/share/java/protobuf.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
     ("libcommons-dbcp2-java", "test -e /usr/share/java/commons-dbcp2.jar"),
     ("libcommons-pool2-java", "test -e /usr/share/java/commons-pool2.jar"),

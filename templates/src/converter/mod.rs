@@ -25,6 +25,8 @@ mod map;
 #[cfg(feature = "msgpack")]
 mod msgpack;
 mod object;
+#[cfg(feature = "protobuf")]
+mod protobuf;
 mod read_value;
 mod serializer_methods;
 #[cfg(feature = "xml")]
@@ -54,6 +56,8 @@ pub use self::map::MapConverter;
 #[cfg(feature = "msgpack")]
 pub use self::msgpack::MessagePackConverter;
 pub use self::object::ObjectConverter;
+#[cfg(feature = "protobuf")]
+pub use self::protobuf::{PROTOBUF_CONTENT_TYPE, Proto};
 #[cfg(feature = "xml")]
 pub use self::soap::SoapConverter;
 pub use self::text::TextConverter;
@@ -159,6 +163,11 @@ impl dyn MessageConverter {
     /// # Errors
     /// See [`MessageConverter::to_message`].
     pub fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
+        #[cfg(feature = "protobuf")]
+        if let Some(name) = protobuf::full_name(type_name::serialized_name(value)) {
+            return protobuf::encode(self, name, &value)
+                .map_err(|error| error.with_source_type(type_name::<T>()));
+        }
         // Fast path for the default converter: avoids dynamic dispatch per field.
         let encoded = match self.as_json() {
             Some(json) => json.encode(value),
@@ -172,6 +181,11 @@ impl dyn MessageConverter {
     /// # Errors
     /// See [`MessageConverter::read`]. The error identifies the message, its body type and `T`.
     pub fn decode<T: DeserializeOwned>(&self, message: &Message) -> Result<T, ConversionError> {
+        #[cfg(feature = "protobuf")]
+        if let Some(name) = protobuf::full_name(type_name::target_name::<T>()) {
+            return protobuf::decode(self, name, message)
+                .map_err(|error| error.with_target_type(type_name::<T>()));
+        }
         let decoded = match self.as_json() {
             Some(json) => json.decode(message),
             None => self.decode_erased(message),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::{Message, Properties, Value};
 use serde::de::DeserializeOwned;
 
-use super::type_name::{deserialized_name, serialized_name};
+use super::type_name::{deserialized_name, serialized_name, target_name};
 use super::{ConversionError, MessageConverter, Visit};
 
 /// The settings of a [`TypeIdConverter`].
@@ -41,8 +41,21 @@ impl Default for TypeIds {
 }
 
 impl TypeIds {
-    fn id_for<'a>(&'a self, name: Option<&'a str>) -> Option<&'a str> {
+    pub(super) fn id_for<'a>(&'a self, name: Option<&'a str>) -> Option<&'a str> {
         name.map(|name| self.mappings.get(name).map_or(name, String::as_str)).or(self.fallback.as_deref())
+    }
+
+    /// Returns the type id of `message`, unless the allow-list rejects it.
+    pub(super) fn check_allowed<'m>(&self, message: &'m Message) -> Result<Option<&'m str>, ConversionError> {
+        let found = message.properties().get(&self.property).and_then(Value::as_str);
+        if !self.allows(found) {
+            return Err(ConversionError::TypeNotAllowed {
+                message: Box::new(message.into()),
+                property: self.property.clone(),
+                found: found.map(str::to_owned),
+            });
+        }
+        Ok(found)
     }
 
     fn allows(&self, id: Option<&str>) -> bool {
@@ -106,14 +119,7 @@ impl MessageConverter for TypeIdConverter {
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        let found = message.properties().get(&self.ids.property).and_then(Value::as_str);
-        if !self.ids.allows(found) {
-            return Err(ConversionError::TypeNotAllowed {
-                message: Box::new(message.into()),
-                property: self.ids.property.clone(),
-                found: found.map(str::to_owned),
-            });
-        }
+        let found = self.ids.check_allowed(message)?;
         let name =
             deserialized_name(|probe| drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(probe))));
         match (found, name.and_then(|name| self.ids.mappings.get(name))) {
@@ -161,7 +167,9 @@ impl dyn MessageConverter {
     /// has no serde type name, returns the [fallback id](TypeIds::fallback), if one is set.
     #[must_use]
     pub fn type_id_of<T: DeserializeOwned>(&self) -> Option<&str> {
-        let name = deserialized_name(|probe| drop(T::deserialize(probe)));
+        let name = target_name::<T>();
+        #[cfg(feature = "protobuf")]
+        let name = super::protobuf::full_name(name).or(name);
         self.type_ids().map_or(name, |ids| ids.id_for(name))
     }
 

@@ -5,11 +5,26 @@
 use std::cell::Cell;
 use std::fmt::Display;
 
-use serde::de::{self, Deserializer, Visitor};
+use serde::de::{self, DeserializeOwned, Deserializer, Visitor};
 use serde::forward_to_deserialize_any;
-use serde::ser::{Impossible, Serialize, Serializer};
+use serde::ser::{self, Impossible, Serialize, Serializer};
 
-type Stop = de::value::Error;
+/// The error that ends a probe. It holds nothing, so that a probe does not allocate.
+#[derive(Debug, thiserror::Error)]
+#[error("type name probe finished")]
+pub(super) struct Stop;
+
+impl ser::Error for Stop {
+    fn custom<T: Display>(_: T) -> Self {
+        Self
+    }
+}
+
+impl de::Error for Stop {
+    fn custom<T: Display>(_: T) -> Self {
+        Self
+    }
+}
 
 /// Returns the serde type name of `value`, or `None` for unnamed types such as numbers and lists.
 pub(super) fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
@@ -27,6 +42,11 @@ pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'stati
     name.get()
 }
 
+/// Returns the serde type name that `T` is deserialised under, if it has one.
+pub(super) fn target_name<T: DeserializeOwned>() -> Option<&'static str> {
+    deserialized_name(|probe| drop(T::deserialize(probe)))
+}
+
 /// A stub serializer and deserializer that records the first type name it sees. It then returns an error to
 /// stop the traversal.
 #[derive(Clone, Copy)]
@@ -35,19 +55,15 @@ pub(super) struct Probe<'a>(&'a Cell<Option<&'static str>>);
 impl Probe<'_> {
     fn found<T>(self, name: &'static str) -> Result<T, Stop> {
         self.0.set(Some(name));
-        Err(stop())
+        Err(Stop)
     }
-}
-
-fn stop() -> Stop {
-    de::Error::custom("type name probe finished")
 }
 
 macro_rules! nameless {
     ($($method:ident($($argument:ident: $type:ty),*) -> $ok:ty;)*) => {$(
         fn $method(self, $($argument: $type),*) -> Result<$ok, Stop> {
             $(let _ = $argument;)*
-            Err(stop())
+            Err(Stop)
         }
     )*};
 }
@@ -88,7 +104,7 @@ impl Serializer for Probe<'_> {
     }
 
     fn collect_str<T: Display + ?Sized>(self, _value: &T) -> Result<(), Stop> {
-        Err(stop())
+        Err(Stop)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Stop> {
@@ -154,7 +170,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = Stop;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        Err(stop())
+        Err(Stop)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
@@ -218,10 +234,6 @@ mod tests {
     enum Event {
         Shipped(u8),
         Lost,
-    }
-
-    fn target_name<T: for<'de> Deserialize<'de>>() -> Option<&'static str> {
-        deserialized_name(|probe| drop(T::deserialize(probe)))
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Checks the README and the user guide. Their Rust snippets are compiled by `tests/src/docs.rs`.
 
+mod evolution;
 mod outage_example;
 mod public_api;
 mod testing_example;
