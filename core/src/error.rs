@@ -30,7 +30,7 @@ pub enum Error {
         is_full: bool,
     },
     /// The provider does not support a required capability.
-    #[error("the provider does not support {0}")]
+    #[error("the provider does not support {0}{remedy}", remedy = .0.remedy())]
     Unsupported(Capability),
     /// The connection URL is invalid.
     #[error(transparent)]

@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use corriere_core::Timestamp;
 use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 use crate::error::SqlError;
@@ -80,4 +81,9 @@ impl Dialect {
         }
         AssertSqlSafe(sql).into_sql_str()
     }
+}
+
+/// Converts a time to the value of a `BIGINT` column.
+pub(crate) fn column(time: Timestamp) -> i64 {
+    i64::try_from(time.0).unwrap_or(i64::MAX)
 }

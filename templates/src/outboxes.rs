@@ -7,7 +7,7 @@ use std::error::Error as StdError;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
-use corriere_core::{ConnectionFactory, Destination};
+use corriere_core::{ConnectionFactory, Destination, Message, Timestamp};
 use parking_lot::Mutex;
 
 static OUTBOXES: Mutex<Vec<Weak<dyn RunningOutbox>>> = Mutex::new(Vec::new());
@@ -15,6 +15,11 @@ static OUTBOXES: Mutex<Vec<Weak<dyn RunningOutbox>>> = Mutex::new(Vec::new());
 /// The result of [`RunningOutbox::withdraw`].
 pub type Withdrawal<'a> =
     Pin<Box<dyn Future<Output = Result<bool, Box<dyn StdError + Send + Sync>>> + Send + 'a>>;
+
+/// The result of [`RunningOutbox::list`]: each message with its due time.
+pub type Listing<'a> = Pin<
+    Box<dyn Future<Output = Result<Vec<(Timestamp, Message)>, Box<dyn StdError + Send + Sync>>> + Send + 'a>,
+>;
 
 /// An outbox from which scheduled messages can be withdrawn.
 pub trait RunningOutbox: Send + Sync {
@@ -24,6 +29,9 @@ pub trait RunningOutbox: Send + Sync {
     /// Deletes the scheduled message `id` from the outbox, and returns whether it was there. When the future
     /// completes, the message has either reached the broker already or will never reach it.
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a>;
+
+    /// Returns the messages that the outbox holds for `destination` in place of a broker without a scheduler.
+    fn list<'a>(&'a self, destination: &'a Destination) -> Listing<'a>;
 }
 
 /// Makes an outbox known to all templates, until it is dropped.
@@ -33,7 +41,8 @@ pub fn register(outbox: Weak<dyn RunningOutbox>) {
     outboxes.push(outbox);
 }
 
-pub(crate) fn publishing_to(factory: &ConnectionFactory) -> Vec<Arc<dyn RunningOutbox>> {
+/// Returns the running outboxes that publish to the broker of `factory`.
+pub fn publishing_to(factory: &ConnectionFactory) -> Vec<Arc<dyn RunningOutbox>> {
     let outboxes: Vec<_> = OUTBOXES.lock().iter().filter_map(Weak::upgrade).collect();
     outboxes.into_iter().filter(|outbox| outbox.publishes_to(factory)).collect()
 }

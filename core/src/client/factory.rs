@@ -1,8 +1,11 @@
 //! Connection factories.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
+use super::delay_store::DelayStore;
 use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
 use crate::destination::Destination;
@@ -34,6 +37,8 @@ pub struct ConnectionFactory {
     /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
+    /// Shared by all clones. The references are weak, because a store publishes through this factory.
+    delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -70,6 +75,7 @@ impl ConnectionFactory {
             url,
             clock: None,
             exception_listener: ExceptionListener::default(),
+            delay_stores: Arc::default(),
         })
     }
 
@@ -155,6 +161,19 @@ impl ConnectionFactory {
     /// It runs on a background task of the connection and must not block.
     pub fn set_exception_listener(&self, listener: impl Fn(&Error) + Send + Sync + 'static) {
         self.exception_listener.set(Arc::new(listener));
+    }
+
+    /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has no scheduler.
+    #[doc(hidden)]
+    pub fn add_delay_store(&self, store: Weak<dyn DelayStore>) {
+        let mut stores = self.delay_stores.lock();
+        stores.retain(|store| store.strong_count() > 0);
+        stores.push(store);
+    }
+
+    /// Prefers an open store. A stopped one reports an outage, which is better than advice to configure one.
+    pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
+        self.delay_stores.lock().iter().filter_map(Weak::upgrade).min_by_key(|store| !store.is_open())
     }
 
     /// Returns the client id for new connections, if any.

@@ -6,6 +6,7 @@
 
 mod buffer;
 mod connection;
+mod delay_store;
 mod exception_listener;
 mod factory;
 mod names;
@@ -16,6 +17,8 @@ mod temporary;
 mod url;
 
 pub use connection::Connection;
+#[doc(hidden)]
+pub use delay_store::DelayStore;
 pub use factory::ConnectionFactory;
 pub use names::validate_name;
 #[doc(hidden)]

@@ -50,6 +50,18 @@ pub enum Capability {
     AsyncSend,
 }
 
+impl Capability {
+    /// Returns the advice that ends the error for a provider without this capability. It may be empty.
+    pub(crate) fn remedy(self) -> &'static str {
+        match self {
+            Self::Scheduling => {
+                "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`"
+            }
+            _ => "",
+        }
+    }
+}
+
 impl fmt::Display for Capability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

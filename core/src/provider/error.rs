@@ -34,7 +34,7 @@ impl MemoryHolder {
 #[non_exhaustive]
 pub enum ProviderError {
     /// The provider does not support a required capability.
-    #[error("the provider does not support {0}")]
+    #[error("the provider does not support {0}{remedy}", remedy = .0.remedy())]
     Unsupported(Capability),
     /// The broker rejected a message because of an invalid property, such as a negative delay.
     #[error(transparent)]

@@ -1,6 +1,8 @@
 //! The transactional outbox and the deduplicating inbox.
 
 pub(crate) mod begin;
+mod delay;
+mod delay_store;
 mod driver;
 mod holds;
 pub(crate) mod inbox;
@@ -15,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use corriere_core::id::ConnectionId;
-use corriere_core::{ConnectionFactory, Destination};
+use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
@@ -62,16 +64,19 @@ impl Outbox {
         source: DataSource,
         factory: ConnectionFactory,
         options: OutboxOptions,
+        clock: Clock,
     ) -> Result<Self, SqlError> {
         SCHEMA.migrate(&source).await?;
         let tables = Tables {
             pool: source.pool(PoolOptions::new().max_connections(2))?,
             dialect: source.dialect(),
+            clock,
             holder: ConnectionId::unique().to_string(),
             average_size: AtomicUsize::new(0),
         };
         tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
         let relay = Arc::new(Relay {
+            writers: source.pool(PoolOptions::new().max_connections(4))?,
             source,
             tables,
             factory,
@@ -82,6 +87,7 @@ impl Outbox {
             stop: CancellationToken::new(),
             last_status: Mutex::default(),
         });
+        relay.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
         Ok(Self { relay, task: Mutex::new(Some(task)) })
@@ -137,7 +143,7 @@ impl Outbox {
         *self.relay.last_status.lock()
     }
 
-    /// Returns whether every committed row has been published or is waiting for a retry.
+    /// Returns whether every committed row has been published or is waiting for its due time or a retry.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -154,5 +160,6 @@ impl Outbox {
             _ = task.await;
         }
         self.relay.tables.pool.close().await;
+        self.relay.writers.close().await;
     }
 }

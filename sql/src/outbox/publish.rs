@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session};
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session, Timestamp};
 use corriere_store::decode_message;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -17,8 +17,8 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 use super::holds::Holds;
-use super::keys;
 use super::tables::{BatchResult, OutboxRow};
+use super::{delay, keys};
 
 /// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
 pub(super) async fn publish(
@@ -26,6 +26,7 @@ pub(super) async fn publish(
     rows: Vec<OutboxRow>,
     holds: &Holds,
     lease: Duration,
+    now: Timestamp,
 ) -> BatchResult {
     let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
     for row in rows {
@@ -40,6 +41,7 @@ pub(super) async fn publish(
         holds,
         lease,
         start: Instant::now(),
+        now,
         producers: Mutex::default(),
         result: Mutex::default(),
     };
@@ -47,11 +49,18 @@ pub(super) async fn publish(
     batch.result.into_inner()
 }
 
+enum Handled {
+    Published,
+    DelayedUntil(Timestamp),
+}
+
 struct Batch<'a> {
     session: &'a Session,
     holds: &'a Holds,
     lease: Duration,
     start: Instant,
+    /// The application's time at the start.
+    now: Timestamp,
     /// One producer per destination, because a full destination blocks all later sends of the same producer.
     producers: Mutex<HashMap<Destination, Arc<OnceCell<Producer>>>>,
     result: Mutex<BatchResult>,
@@ -62,7 +71,8 @@ impl Batch<'_> {
         for row in rows {
             let id = row.id;
             match self.publish_row(row).await {
-                Ok(()) => self.result.lock().published.push(id),
+                Ok(Handled::Published) => self.result.lock().published.push(id),
+                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((id, due)),
                 Err(error) => return self.result.lock().failed.push((id, error)),
             }
             if self.start.elapsed() > self.lease / 10 {
@@ -71,8 +81,16 @@ impl Batch<'_> {
         }
     }
 
-    async fn publish_row(&self, row: OutboxRow) -> Result<(), String> {
-        let message = decode_message(&row.message.into()).ok_or("the `message` column is corrupt")?;
+    async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
+        let mut message = decode_message(&row.message.into()).ok_or("the `message` column is corrupt")?;
+        let mut age = row.age;
+        if row.was_delayed {
+            age = delay::release(&mut message, age);
+        } else if !self.session.connection().capabilities().has(Capability::Scheduling)
+            && let Some(due) = delay::due_time(&message, self.now)
+        {
+            return Ok(Handled::DelayedUntil(due));
+        }
         let headers = message.headers();
         let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
         if let Some(listener) = self.holds.listener_for(destination) {
@@ -82,7 +100,7 @@ impl Batch<'_> {
             ));
         }
         // An expired message is still sent, so that the broker applies its expiry policy.
-        let remaining = |lifetime: Duration| lifetime.saturating_sub(row.age).max(Duration::from_millis(1));
+        let remaining = |lifetime: Duration| lifetime.saturating_sub(age).max(Duration::from_millis(1));
         // The message already carries its delivery time, so it needs no delay.
         let options = SendOptions::default()
             .with_delivery_mode(headers.delivery_mode)
@@ -100,13 +118,13 @@ impl Batch<'_> {
         };
         let limit = self.lease / 2;
         let error = match timeout(limit, send).await {
-            Ok(Ok(_)) => return Ok(()),
+            Ok(Ok(_)) => return Ok(Handled::Published),
             Ok(Err(Error::Provider(ProviderError::InvalidDestination { .. })))
                 if destination.is_temporary() =>
             {
                 DiscardReason::TemporaryDeleted.count(1);
                 tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
-                return Ok(());
+                return Ok(Handled::Published);
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => {

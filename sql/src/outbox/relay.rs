@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Session};
 use parking_lot::Mutex;
+use sqlx::AnyPool;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a database or a broker that does not respond is considered unavailable.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
@@ -41,6 +42,9 @@ pub struct OutboxOptions {
 pub(super) struct Relay {
     pub(super) source: DataSource,
     pub(super) tables: Tables,
+    /// The connections for delayed sends and jobs. They must not starve the relay, and the application's handlers
+    /// may be holding all of their own.
+    pub(super) writers: AnyPool,
     pub(super) factory: ConnectionFactory,
     pub(super) options: OutboxOptions,
     pub(super) wakeup: Notify,
@@ -105,7 +109,7 @@ impl Relay {
         let skipped = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
         let Some(rows) = self.tables.claim(self.options.lease, skipped).await? else { return Ok(false) };
         let has_rows = !rows.is_empty();
-        let result = publish(&session, rows, &self.holds, self.options.lease).await;
+        let result = publish(&session, rows, &self.holds, self.options.lease, self.tables.clock.now()).await;
         if let Some((first_id, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");

@@ -15,6 +15,10 @@ use super::keys::{self, MESSAGE_KEY};
 /// message gets when it is published.
 const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 
+/// A handler's message with a destination and a property of this name is not stored. It deletes the row whose key is in
+/// the property.
+pub(super) const WITHDRAWAL: &str = "corriereWithdrawal";
+
 /// Sends messages as part of a database transaction.
 ///
 /// The methods insert a row into the outbox and do not contact the broker. If the transaction commits, the
@@ -114,9 +118,36 @@ async fn store<DB: Driver>(
 /// group are published in order if they have the same destination and `sender`.
 pub(crate) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
-    mut message: Message,
+    message: Message,
     sender: Option<&str>,
 ) -> sqlx::Result<()> {
+    if let Some(key) = withdrawn_key(&message) {
+        let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
+        return DB::execute(connection, delete, &[key], None).await.map(drop);
+    }
+    let NewRow { key, destination, group, encoded } = new_row(message, sender)?;
+    let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+                     VALUES ({now}, ?, ?, ?, ?)";
+    DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+}
+
+fn withdrawn_key(message: &Message) -> Option<&str> {
+    if message.headers().destination.as_ref()?.name() != WITHDRAWAL {
+        return None;
+    }
+    message.properties().get(WITHDRAWAL)?.as_str()
+}
+
+/// The columns that a message determines.
+pub(super) struct NewRow {
+    pub(super) key: String,
+    pub(super) destination: String,
+    pub(super) group: String,
+    pub(super) encoded: Vec<u8>,
+}
+
+/// Validates and encodes a message.
+pub(super) fn new_row(mut message: Message, sender: Option<&str>) -> sqlx::Result<NewRow> {
     // No broker would accept the row, so it would block its message group forever.
     if let Some(destination) = &message.headers().destination
         && destination.members().any(|member| member.is_wildcard())
@@ -135,11 +166,9 @@ pub(crate) async fn insert<DB: Driver>(
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
     let encoded = encode(&mut message, stable_key)?;
-    let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
-                     VALUES ({now}, ?, ?, ?, ?)";
     let (destination, group) =
         (keys::bounded(keys::destination(&message)), keys::group_key(&message, sender));
-    DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+    Ok(NewRow { key, destination, group, encoded })
 }
 
 /// Sets the deduplication key of `message`, and returns the value of an outbox row's `message` column.

@@ -4,20 +4,23 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use corriere_core::{Clock, Timestamp};
 use futures_util::TryStreamExt;
 use sqlx::query::Query;
 use sqlx::{AnyPool, Executor, Row};
 
-use crate::dialect::Dialect;
+use crate::dialect::{Dialect, column};
 use crate::schema::Schema;
 
 pub(super) const SCHEMA: Schema = Schema {
     component: "outbox",
     versions: &[&[
+        // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
         "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
          message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
          attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
-         message {blob} NOT NULL)",
+         due_at BIGINT NOT NULL DEFAULT 0, message {blob} NOT NULL)",
+        "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
         "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
         "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
@@ -34,10 +37,10 @@ const MAX_BATCH_ROWS: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// The SQL fragment that selects the rows that can be published now. A row that is waiting for a retry blocks
-/// only the rows in the same message group.
+/// only the rows in the same message group. The parameter is the application's time.
 ///
 /// No retry is delayed for more than a minute, so a later time was written before the database's clock was set back.
-const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
+const DUE_ROWS: &str = "FROM corriere_outbox o WHERE due_at <= ? AND retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
     AND (message_group = '' OR NOT EXISTS (SELECT 1 FROM corriere_outbox b \
     WHERE b.message_group = o.message_group AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000))";
 
@@ -45,7 +48,7 @@ const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at NOT BETWEEN {now} 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxStatus {
-    /// The number of committed rows that have not been published.
+    /// The number of committed rows that are due but have not been published.
     pub pending: u64,
     /// The number of pending rows that the relay has failed to publish at least once.
     pub failing: u64,
@@ -58,13 +61,17 @@ pub(super) struct OutboxRow {
     /// The key of the message group. It is empty for an ungrouped message.
     pub(super) group: Vec<u8>,
     pub(super) age: Duration,
+    /// Whether the outbox has delayed the message, which is now due.
+    pub(super) was_delayed: bool,
     pub(super) message: Vec<u8>,
 }
 
-/// The result of publishing a batch. A row that is in neither `published` nor `failed` was not attempted.
+/// The result of publishing a batch. A row that is in none of the lists was not attempted.
 #[derive(Default)]
 pub(super) struct BatchResult {
     pub(super) published: Vec<i64>,
+    /// The id and the due time of each row that the broker cannot delay.
+    pub(super) delayed: Vec<(i64, Timestamp)>,
     /// The id and the error text of each failed row.
     pub(super) failed: Vec<(i64, String)>,
     /// The number of sends that the broker did not accept, per destination.
@@ -75,6 +82,8 @@ pub(super) struct BatchResult {
 pub(super) struct Tables {
     pub(super) pool: AnyPool,
     pub(super) dialect: Dialect,
+    /// The clock of due times.
+    pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
     /// The average size of the messages in the previous batch, in bytes.
@@ -82,9 +91,13 @@ pub(super) struct Tables {
 }
 
 impl Tables {
+    fn now(&self) -> i64 {
+        column(self.clock.now())
+    }
+
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
-        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} ORDER BY id LIMIT 1"));
-        Ok(sqlx::query(select).fetch_optional(&self.pool).await?.is_some())
+        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
+        Ok(sqlx::query(select).bind(self.now()).fetch_optional(&self.pool).await?.is_some())
     }
 
     /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the
@@ -107,11 +120,12 @@ impl Tables {
         }
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
         let select = format!(
-            "SELECT id, message_group, {{now}} - created_at, message {DUE_ROWS} {} \
-             ORDER BY id LIMIT {limit}",
+            "SELECT id, message_group, {{now}} - created_at, message, due_at {DUE_ROWS} {} \
+             ORDER BY due_at, id LIMIT {limit}",
             "AND destination <> ? ".repeat(skipped.len())
         );
-        let select = skipped.into_iter().fold(sqlx::query(self.dialect.sql(&select)), Query::bind);
+        let select = sqlx::query(self.dialect.sql(&select)).bind(self.now());
+        let select = skipped.into_iter().fold(select, Query::bind);
         let mut rows = select.fetch(&mut *connection);
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_BATCH_BYTES
@@ -121,19 +135,24 @@ impl Tables {
             let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
             let message: Vec<u8> = row.try_get(3)?;
             bytes += message.len();
-            batch.push(OutboxRow { id: row.try_get(0)?, group, age: duration(row.try_get(2)?), message });
+            let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(4)? > 0);
+            batch.push(OutboxRow { id: row.try_get(0)?, group, age, was_delayed, message });
         }
         self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
         Ok(Some(batch))
     }
 
-    /// Deletes the published rows, postpones the failed rows and releases the lease.
+    /// Deletes the published rows, postpones the delayed and the failed rows and releases the lease.
     ///
     /// Each statement commits by itself, so that a process that stalls here holds no database locks.
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         let mut connection = self.pool.acquire().await?;
         if !result.published.is_empty() {
             connection.execute(self.dialect.sql(&self.delete_statement(&result.published))).await?;
+        }
+        for (id, due) in &result.delayed {
+            let delay = self.dialect.sql("UPDATE corriere_outbox SET due_at = ? WHERE id = ?");
+            sqlx::query(delay).bind(column(*due)).bind(id).execute(&mut *connection).await?;
         }
         for (id, error) in &result.failed {
             // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
@@ -151,10 +170,23 @@ impl Tables {
         sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
     }
 
-    /// Returns the id and the encoded message of each row that has the given key and destination.
+    /// Returns the id and the encoded message of each row that has the given key and destination. Omits a delayed row
+    /// that is due, because a relay may be delivering it.
     pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
-        let select = "SELECT id, message FROM corriere_outbox WHERE message_key = ? AND destination = ?";
-        sqlx::query_as(self.dialect.sql(select)).bind(key).bind(destination).fetch_all(&self.pool).await
+        let select = "SELECT id, message FROM corriere_outbox \
+                      WHERE message_key = ? AND destination = ? AND due_at NOT BETWEEN 1 AND ?";
+        let select = sqlx::query_as(self.dialect.sql(select)).bind(key).bind(destination).bind(self.now());
+        select.fetch_all(&self.pool).await
+    }
+
+    /// Returns the due time and the encoded message of each row for `destination` that is not due yet.
+    pub(super) async fn delayed(&self, destination: &str) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
+        let select = "SELECT due_at, message FROM corriere_outbox WHERE due_at > ? AND destination = ?";
+        sqlx::query_as(self.dialect.sql(select))
+            .bind(self.now())
+            .bind(destination)
+            .fetch_all(&self.pool)
+            .await
     }
 
     /// Deletes a row. Returns `false` if the row no longer exists.
@@ -188,9 +220,11 @@ impl Tables {
     }
 
     pub(super) async fn status(&self) -> sqlx::Result<OutboxStatus> {
-        let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), COALESCE({now} - MIN(created_at), 0) FROM corriere_outbox";
+        let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), \
+            COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
+            FROM corriere_outbox WHERE due_at <= ?";
         let (pending, failing, lag): (i64, i64, i64) =
-            sqlx::query_as(self.dialect.sql(select)).fetch_one(&self.pool).await?;
+            sqlx::query_as(self.dialect.sql(select)).bind(self.now()).fetch_one(&self.pool).await?;
         Ok(OutboxStatus {
             pending: pending.unsigned_abs(),
             failing: failing.unsigned_abs(),

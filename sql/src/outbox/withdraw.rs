@@ -1,13 +1,19 @@
-//! Cancels a scheduled message that the relay has not published yet.
+//! Lists and cancels the scheduled messages that the relay has not published yet.
 
+use std::error::Error as StdError;
 use std::time::Duration;
 
-use corriere_core::{ConnectionFactory, Destination, Schedule};
+use corriere_core::provider::Capability;
+use corriere_core::{
+    Body, ConnectionFactory, Destination, Message, Schedule, SendOptions, Session, Timestamp,
+};
 use corriere_store::decode_message;
-use corriere_templates::outboxes::{RunningOutbox, Withdrawal};
+use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
 use super::keys;
 use super::relay::Relay;
+use super::send::WITHDRAWAL;
+use crate::dialect::Dialect;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -18,17 +24,51 @@ impl RunningOutbox for Relay {
     }
 
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a> {
-        Box::pin(async move { Ok(self.delete_scheduled(destination, id).await?) })
+        Box::pin(self.delete_scheduled(destination, id))
+    }
+
+    fn list<'a>(&'a self, destination: &'a Destination) -> Listing<'a> {
+        Box::pin(async move {
+            let mut list = Vec::new();
+            for (due, encoded) in self.tables.delayed(&keys::bounded(destination.to_string())).await? {
+                let message = decode_message(&encoded.into()).ok_or("the `message` column is corrupt")?;
+                list.push((Timestamp(due.unsigned_abs()), message));
+            }
+            Ok(list)
+        })
     }
 }
 
 impl Relay {
-    async fn delete_scheduled(&self, destination: &Destination, id: &str) -> sqlx::Result<bool> {
+    /// Returns the session of the calling handler if its transaction holds SQLite's write lock, so that only that
+    /// transaction can delete a row. A row that may be on its way to a scheduler cannot be left to the commit.
+    fn session_with_write_lock(&self) -> Option<Session> {
+        let session = Session::current()?;
+        let is_writer = self.tables.dialect == Dialect::Sqlite
+            && session.is_capturing()
+            && session.connection().factory().is_same(&self.factory)
+            && outboxes::publishing_to(&self.factory).len() == 1;
+        let has_scheduler = session.connection().capabilities().has(Capability::Scheduling);
+        if is_writer && !has_scheduler { Some(session) } else { None }
+    }
+
+    async fn delete_scheduled(
+        &self,
+        destination: &Destination,
+        id: &str,
+    ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
         let (key, destination) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
         for (row, message) in self.tables.find(&key, &destination).await? {
             if decode_message(&message.into()).is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
+                if let Some(session) = self.session_with_write_lock() {
+                    let mut withdrawal = Message::new(Body::Empty);
+                    withdrawal.set_property(WITHDRAWAL, key.as_str())?;
+                    let queue = Destination::queue(WITHDRAWAL)?;
+                    session.send(&queue, &withdrawal, &SendOptions::default()).await?;
+                    return Ok(true);
+                }
                 is_deleted |= self.tables.delete(row).await?;
             }
         }

@@ -8,10 +8,8 @@ use sqlx::{Any, AnyConnection, Row};
 
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
-use super::tables::{
-    HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, column, copy_to_outbox, reschedule, text,
-};
-use crate::dialect::Dialect;
+use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, copy_to_outbox, reschedule, text};
+use crate::dialect::{Dialect, column};
 use crate::outbox::{Driver, keys, send};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.

@@ -7,7 +7,7 @@ use sqlx::any::AnyRow;
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
-use crate::dialect::Dialect;
+use crate::dialect::{Dialect, column};
 use crate::outbox::Driver;
 use crate::outbox::begin::begin;
 use crate::schema::Schema;
@@ -180,10 +180,6 @@ pub(super) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
 pub(super) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
     row.try_get(index)
         .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
-}
-
-pub(super) fn column(time: Timestamp) -> i64 {
-    i64::try_from(time.0).unwrap_or(i64::MAX)
 }
 
 /// Converts a duration to milliseconds, limited so that subtracting it from a timestamp cannot overflow.

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{
     Body, DeliveryMode, Destination, Error, Message, Priority, Schedule, SendOptions, Session, Timestamp,
@@ -32,14 +32,17 @@ impl JmsTemplate {
     /// If the future is dropped, a temporary queue remains until the template's connection closes.
     ///
     /// # Errors
-    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, or the user
-    /// may not read the destination or create a temporary queue.
+    /// Fails if the destination cannot be resolved, the broker is unreachable or neither it nor an outbox can
+    /// schedule, or the user may not read the destination or create a temporary queue.
     pub async fn scheduled(
         &self,
         destination: impl Into<DestinationRef>,
     ) -> Result<Vec<ScheduledMessage>, TemplateError> {
         let destination = self.settings.resolve(&destination.into())?;
         let session = self.sessions.dedicated_session().await?;
+        if !session.connection().capabilities().has(Capability::Scheduling) {
+            return self.scheduled_in_outboxes(&destination).await;
+        }
         let replies = session.create_temporary_queue().await?;
         let consumer = session.create_consumer(&replies).await?;
         submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
@@ -60,6 +63,26 @@ impl JmsTemplate {
         }
         session.close().await?;
         replies.delete().await?;
+        list.sort_by_key(|scheduled| scheduled.next_delivery);
+        Ok(list)
+    }
+
+    async fn scheduled_in_outboxes(
+        &self,
+        destination: &Destination,
+    ) -> Result<Vec<ScheduledMessage>, TemplateError> {
+        let outboxes = outboxes::publishing_to(self.connection_factory());
+        if outboxes.is_empty() {
+            return Err(Error::Unsupported(Capability::Scheduling).into());
+        }
+        let mut list = Vec::new();
+        for outbox in outboxes {
+            for (due, message) in outbox.list(destination).await.map_err(TemplateError::Outbox)? {
+                let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+                let schedule = Schedule::of(&message)?.unwrap_or_default();
+                list.push(ScheduledMessage { id, schedule, next_delivery: Some(due), message });
+            }
+        }
         list.sort_by_key(|scheduled| scheduled.next_delivery);
         Ok(list)
     }
@@ -94,8 +117,8 @@ impl JmsTemplate {
     /// ```
     ///
     /// # Errors
-    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, the user may
-    /// not write to the destination, or the database of an outbox is unavailable.
+    /// Fails if the destination cannot be resolved, the broker is unreachable or neither it nor an outbox can
+    /// schedule, the user may not write to the destination, or the database of an outbox is unavailable.
     pub async fn cancel_scheduled(
         &self,
         destination: impl Into<DestinationRef>,
@@ -103,7 +126,8 @@ impl JmsTemplate {
     ) -> Result<bool, TemplateError> {
         let (destination, id) = (self.settings.resolve(&destination.into())?, id.to_string());
         let mut was_in_outbox = false;
-        for outbox in outboxes::publishing_to(self.connection_factory()) {
+        let outboxes = outboxes::publishing_to(self.connection_factory());
+        for outbox in &outboxes {
             was_in_outbox |= outbox.withdraw(&destination, &id).await.map_err(TemplateError::Outbox)?;
         }
         // A relay publishes a row before deleting it, so the message can be in both places.
@@ -111,6 +135,7 @@ impl JmsTemplate {
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
             Err(Error::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
+            Err(Error::Unsupported(Capability::Scheduling)) if !outboxes.is_empty() => Ok(was_in_outbox),
             Err(error) => Err(error.into()),
         }
     }

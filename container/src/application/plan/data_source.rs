@@ -95,7 +95,9 @@ pub(super) fn define(
     };
     let table = table.clone();
     let build = async move {
-        let outbox = Outbox::start(source.clone(), factory, options.clone()).await.map_err(build_error)?;
+        let outbox = Outbox::start(source.clone(), factory, options.clone(), clock.clone())
+            .await
+            .map_err(build_error)?;
         let outbox = Bean::new(outbox);
         let bean = BeanInstance::new(outbox.clone());
         let mut bean = pools

@@ -9,6 +9,7 @@ mod capture;
 mod close;
 mod connection;
 mod consumer;
+mod delay;
 mod delivery;
 mod flush_timer;
 mod handler;
@@ -118,6 +119,8 @@ struct SessionState {
     async_producers: LookupMap<Destination, AsyncProducer>,
     /// The buffered sends, while a [`SendCapture`] exists.
     captured: Option<Vec<Arc<Message>>>,
+    /// The open transaction's delayed messages, which the broker cannot schedule.
+    delayed: Vec<Arc<Message>>,
     pipeline: PipelineState,
 }
 
@@ -310,6 +313,7 @@ impl Session {
         {
             return Err(error);
         }
+        self.inner.store_delayed().await;
         self.inner.commit().await
     }
 

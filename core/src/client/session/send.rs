@@ -221,11 +221,7 @@ impl SessionInner {
             },
         };
         if !self.connection.supports(Capability::Scheduling) && needs_scheduler(&message) {
-            return Ok((
-                id,
-                Receipt::ready(Err(ProviderError::Unsupported(Capability::Scheduling))),
-                completion,
-            ));
+            return Ok((id, self.send_delayed(state, message), completion));
         }
         let send = SendMessage { producer, message, transaction, timeout };
         Ok((id, self.connection.submit(Command::Send(send)), completion))

@@ -44,6 +44,11 @@ impl SessionInner {
     fn submit_commit(&self) -> Result<Submission, Error> {
         let mut state = self.state.lock();
         self.check_usable("commit")?;
+        if !state.delayed.is_empty() {
+            state
+                .rollback_only
+                .get_or_insert_with(|| "another task sent a delayed message during the commit".into());
+        }
         if let Some(reason) = state.rollback_only.take() {
             let text = format!("the transaction was rolled back: {}", reason.text);
             let cause = Cause::failed_commit(text, reason.is_full);
@@ -126,6 +131,7 @@ impl SessionInner {
         release: Option<(SubscriptionId, u64, AckKind)>,
         cause: Cause,
     ) -> Vec<Receipt> {
+        state.delayed.clear();
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
         state.rollback_only = if is_xa { Some("a received message was released".into()) } else { None };

@@ -1,0 +1,53 @@
+//! Stores the delayed messages that a session sends outside a database transaction.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Message;
+use corriere_core::client::DelayStore;
+use corriere_core::provider::ProviderError;
+use tokio::time::timeout;
+
+use super::begin::BeginWrite;
+use super::relay::{RESPONSE_TIMEOUT, Relay};
+use super::send::{NewRow, new_row};
+use super::{delay, keys};
+use crate::dialect::column;
+
+#[async_trait]
+impl DelayStore for Relay {
+    fn is_open(&self) -> bool {
+        !self.writers.is_closed()
+    }
+
+    async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError> {
+        let Some(first) = messages.first() else { return Ok(()) };
+        let (message_id, destination) = (first.original_id().unwrap_or_default(), keys::destination(first));
+        let result = timeout(RESPONSE_TIMEOUT, self.insert_delayed(messages)).await;
+        let Err(error) = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into()))) else {
+            return Ok(());
+        };
+        let reason = format!("the outbox in `{}` cannot hold the delayed message: {error}", self.source);
+        match error {
+            sqlx::Error::Encode(_) | sqlx::Error::InvalidArgument(_) => Err(ProviderError::Store { reason }),
+            // An outage is back pressure, and only this kind remains so when it surfaces at a commit.
+            _ => Err(ProviderError::ResourceExhausted { message_id, destination, reason }),
+        }
+    }
+}
+
+impl Relay {
+    async fn insert_delayed(&self, messages: Vec<Arc<Message>>) -> sqlx::Result<()> {
+        let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, message) \
+                      VALUES ({now}, ?, ?, ?, ?, ?)";
+        let now = self.tables.clock.now();
+        let mut transaction = self.writers.begin_write().await?;
+        for message in messages {
+            let due = delay::due_time(&message, now).unwrap_or(now);
+            let NewRow { key, destination, group, encoded } = new_row(Arc::unwrap_or_clone(message), None)?;
+            let query = sqlx::query(self.tables.dialect.sql(insert)).bind(column(due));
+            query.bind(key).bind(destination).bind(group).bind(encoded).execute(&mut *transaction).await?;
+        }
+        transaction.commit().await
+    }
+}
