@@ -37,6 +37,7 @@
 //! | Test a listener | [`test`](macro@test), `testing` (feature `testing`) |
 //! | Send in a database transaction | `sql` (feature `postgres`, `mysql` or `sqlite`) |
 //! | Run a business process across several messages | [`saga`] |
+//! | Run a function every night or every few seconds | [`scheduled`] |
 //! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 
@@ -73,4 +74,4 @@ pub mod testing;
 pub use corriere_container::__private;
 pub use corriere_container::application::{Application, ApplicationBuilder, Error};
 pub use corriere_container::beans::Bean;
-pub use corriere_macros::{bean, jms_listener, jms_listeners, main, saga, test};
+pub use corriere_macros::{bean, jms_listener, jms_listeners, main, saga, scheduled, test};

@@ -22,6 +22,7 @@
 //! }
 //! ```
 
+pub use corriere_container::job::Occurrence;
 #[cfg(feature = "validation")]
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{

@@ -19,6 +19,9 @@ mod repeated_listener {}
 #[doc = include_str!("../macros/src/examples/saga.md")]
 mod saga {}
 
+#[doc = include_str!("../macros/src/examples/scheduled.md")]
+mod scheduled {}
+
 #[cfg(feature = "testing")]
 #[doc = include_str!("../macros/src/examples/test.md")]
 mod test {}

@@ -4,6 +4,7 @@
 
 pub use corriere_container::application::{Application, Error};
 pub use corriere_container::beans::Bean;
+pub use corriere_container::job::Occurrence;
 #[cfg(feature = "validation")]
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{

@@ -5,6 +5,7 @@ pub mod application;
 pub mod asyncapi;
 pub mod beans;
 pub mod config;
+pub mod job;
 pub mod listener;
 pub mod listener_container;
 pub mod middleware;

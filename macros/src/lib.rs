@@ -126,6 +126,26 @@ pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::saga::expand(arguments.into(), &item.into(), cfg!(feature = "sql")).into()
 }
 
+/// Registers an async function as a recurring job. One instance of the application handles each occurrence.
+///
+#[cfg_attr(not(doctest), doc = include_str!("examples/scheduled.md"))]
+///
+/// | Key | Description |
+/// | --- | --- |
+/// | `cron` or `every` | A cron expression with an optional first field for the second, or a period that counts from 1970. Exactly one of the two is required. |
+/// | `zone` | The time zone of `cron`, such as `"Europe/Rome"` or `"system"`. Default: `"UTC"`. |
+/// | `allow_overlap` | Lets runs overlap. By default, the occurrences that pass during a run collapse into one. |
+/// | `data_source` | The data source through which the instances coordinate, if there are several. |
+///
+/// A job is a listener on the queue `jobs.CRATE.ID`. It accepts the keys and the arguments of
+/// [`jms_listener`](macro@jms_listener), with an optional `Occurrence` in place of the payload, and `[listeners.ID]`
+/// overrides its keys. Startup fails if the schedule is invalid, or if the application has neither a data source nor an
+/// embedded broker.
+#[proc_macro_attribute]
+pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
+    listener::expand_job(arguments.into(), &item.into()).into()
+}
+
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.
 ///
 /// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.

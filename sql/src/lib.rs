@@ -14,7 +14,7 @@ pub use data_source::DataSource;
 pub use dialect::Dialect;
 pub use error::SqlError;
 pub use outbox::{
-    BeginWrite, Driver, Inbox, InboxError, InboxTransaction, MESSAGE_KEY, Outbox, OutboxOptions,
+    BeginWrite, Driver, Inbox, InboxError, InboxTransaction, JobRow, MESSAGE_KEY, Outbox, OutboxOptions,
     OutboxStatus, SendInTransaction,
 };
 pub use sqlx;

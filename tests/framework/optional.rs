@@ -1,4 +1,4 @@
-//! Tests of the framework's optional features: the outbox, sagas, the admin API and the guide's snippets.
+//! Tests of the framework's optional features: the outbox, jobs, sagas, the admin API and the guide's snippets.
 //!
 //! As in `main.rs`, an application must select its listeners with `listeners(…)`.
 
@@ -6,6 +6,7 @@
 
 mod admin;
 mod docs;
+mod jobs;
 mod outbox;
 mod protobuf;
 mod responders;

@@ -57,6 +57,9 @@ mod ordering {}
 #[doc = include_str!("../../docs/guide/scheduling.md")]
 mod scheduling {}
 
+#[doc = include_str!("../../docs/guide/jobs.md")]
+mod jobs {}
+
 #[doc = include_str!("../../docs/guide/policies.md")]
 mod policies {}
 

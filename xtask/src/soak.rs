@@ -98,7 +98,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
         workspace.cargo_test().args(test).envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]).run()?;
 
-        eprintln!("\n==> order service with three sagas and 1,000 orders, seed {first_seed}");
+        eprintln!(
+            "\n==> order service with three sagas and 1,000 orders, and jobs with 30 kills, seed {first_seed}"
+        );
         interop::install_for_order_service(&workspace.shell)?;
         let test = [
             "--test=stress",
@@ -108,7 +110,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             "--test-threads=1",
             "order_service::",
         ];
-        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_ORDERS", 1_000.to_string())];
+        let env = [
+            (SEED_VAR, first_seed.to_string()),
+            ("CORRIERE_ORDERS", 1_000.to_string()),
+            ("CORRIERE_KILLS", 30.to_string()),
+        ];
         workspace.cargo_test().args(test).envs(env).run()?;
     }
 

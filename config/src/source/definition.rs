@@ -13,6 +13,10 @@ use crate::diagnostics::origin;
 use crate::key_path;
 use crate::schema::{self, Kind};
 
+/// Each configured key that also replaces another key of the definition, with that key.
+const REPLACEMENTS: [(&str, &str); 5] =
+    [("queue", "topic"), ("topic", "queue"), ("cron", "every"), ("every", "cron"), ("every", "zone")];
+
 /// The settings of one listener that are specified in source code. Every other configuration source overrides
 /// them.
 #[derive(Clone, Debug)]
@@ -28,7 +32,6 @@ pub struct ListenerDefaults {
 impl ListenerDefaults {
     /// Merges these defaults into the configuration `tree` without overwriting existing values.
     pub(crate) fn apply_to(&self, tree: &mut Map<String, Value>) {
-        const DESTINATION_KEYS: [&str; 2] = ["queue", "topic"];
         let origin = origin::definition(self.location);
         // Even a listener without settings needs a table, through which it inherits those of its container.
         if !is_set(tree, &["listeners", self.id]) {
@@ -38,11 +41,15 @@ impl ListenerDefaults {
                 Value::new(Some(&origin), Map::<String, Value>::new()),
             );
         }
-        // A configured queue also replaces the definition's topic, and vice versa.
-        let has_destination = DESTINATION_KEYS.iter().any(|key| is_set(tree, &["listeners", self.id, key]));
+        let mut replaced = Vec::new();
+        for (configured, other) in REPLACEMENTS {
+            if is_set(tree, &["listeners", self.id, configured]) {
+                replaced.push(other);
+            }
+        }
         for (key, text) in &*self.settings {
             let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
-            if is_set(tree, &path) || (has_destination && DESTINATION_KEYS.contains(key)) {
+            if is_set(tree, &path) || replaced.contains(key) {
                 continue;
             }
             let kind = if is_list(key) { environment::list(&origin, text) } else { text.as_ref().into() };

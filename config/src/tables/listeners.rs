@@ -1,5 +1,7 @@
 //! `[listeners.ID]`
 
+use std::time::Duration;
+
 use super::ListenerContainerConfig;
 use crate::reader::TableReader;
 use crate::table::Table;
@@ -49,12 +51,33 @@ pub struct ListenerConfig {
     /// The reply destination for requests without `JMSReplyTo`.
     #[key(refers_to = "a destination", equivalent = "`@SendTo`")]
     pub send_to: Option<Setting<String>>,
+    /// The times at which a job runs, with five fields, or six if the first is the second. Replaces the attribute's
+    /// `every`.
+    #[key(expects = "a cron expression", equivalent = "`@Scheduled(cron)`")]
+    pub cron: Option<Setting<String>>,
+    /// The time zone of `cron`: `UTC`, `system` or a name such as `Europe/Rome`. It is UTC by default.
+    #[key(expects = "a time zone", equivalent = "`@Scheduled(zone)`")]
+    pub zone: Option<Setting<String>>,
+    /// The period of a job, counted from 1970 in UTC. Replaces the attribute's `cron` and `zone`.
+    #[key(positive, equivalent = "`@Scheduled(fixedRate)`")]
+    pub every: Option<Duration>,
+    /// Whether a job's runs may overlap. By default they do not, and the occurrences during a run collapse into one.
+    pub allow_overlap: Option<bool>,
+    /// The data source through which the instances of a job coordinate. Optional if there is only one.
+    #[key(refers_to = "a data source")]
+    pub data_source: Option<Setting<String>>,
     /// The settings of the listener's container, with the listener's own values applied.
     #[key(flatten, inherited)]
     pub settings: ListenerContainerConfig,
 }
 
 impl ListenerConfig {
+    /// Returns whether the listener is a recurring job.
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        self.cron.is_some() || self.every.is_some()
+    }
+
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
         if self.queue.is_some() && self.topic.is_some() {
             table.report(ConfigError::Value {

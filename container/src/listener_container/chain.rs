@@ -26,6 +26,9 @@ impl Chain {
     pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
         let mut layers: Vec<Arc<dyn Middleware>> = Vec::new();
+        if let Some(job) = &settings.job {
+            layers.push(Arc::clone(job) as _);
+        }
         if let Some(limit) = options.rate_limit {
             layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
         }

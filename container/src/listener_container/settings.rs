@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::DeliveryObserver;
 use crate::beans::Beans;
 use crate::config::{ListenerContainerConfig, ListenerOptions};
+use crate::job::Job;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
 
 /// The resolved settings of one listener container.
@@ -72,6 +73,9 @@ pub struct ContainerSettings {
     /// The application's send middleware. Default: only tracing.
     #[doc(hidden)]
     pub send_chain: SendChain,
+    /// The recurring job that the listener runs. Default: none.
+    #[doc(hidden)]
+    pub job: Option<Arc<Job>>,
 }
 
 impl ContainerSettings {
@@ -106,6 +110,7 @@ impl ContainerSettings {
             observer: None,
             started: None,
             send_chain: SendChain::default(),
+            job: None,
         }
     }
 

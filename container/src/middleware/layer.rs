@@ -97,6 +97,11 @@ impl<'a> Next<'a> {
         Self { layers, listener }
     }
 
+    #[cfg(feature = "sql")]
+    pub(crate) fn listener(self) -> &'a ListenerDef {
+        self.listener
+    }
+
     /// Runs the remaining middleware and the handler. A panic is returned as a failure whose source is
     /// [`HandlerPanic`]. Dropping the future cancels an async handler.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {

@@ -209,6 +209,14 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
         checks.insert(format!("listeners.{}", container.listener().id), health);
+        if let Some(job) = &container.settings().job {
+            let job = job.status();
+            let status = if job.problem.is_some() { HealthStatus::Degraded } else { HealthStatus::Up };
+            checks.insert(
+                format!("jobs.{}", container.listener().id),
+                ComponentHealth::new(status, job.to_string()),
+            );
+        }
     }
     checks
 }
@@ -294,7 +302,7 @@ pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
     /// The components by name: `application`, `broker`, `member`, `bridges.NAME.DIRECTION`, `listeners.ID`,
-    /// `connection_factories.NAME` and `data_sources.NAME`.
+    /// `jobs.ID`, `connection_factories.NAME` and `data_sources.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }
 
@@ -318,7 +326,7 @@ impl HealthReport {
 pub struct ComponentHealth {
     /// The status of the component.
     pub status: HealthStatus,
-    /// An explanation of the status, or `None` if the component is running normally.
+    /// An explanation of the status, or `None` if there is nothing to add.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

@@ -12,6 +12,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use super::health::{Health, Phase};
+use crate::job::JobStatus;
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -103,6 +104,9 @@ impl Sampler {
         listeners.retain(|_, status| status.take().is_some());
         for container in registry.all() {
             listeners.insert(container.listener().id, Some(container.status()));
+            if let Some(job) = &container.settings().job {
+                sample_job(container.listener().id, &job.status());
+            }
         }
         for &(name, description, read) in LISTENER_GAUGES {
             describe_gauge!(name, description);
@@ -126,6 +130,20 @@ fn sample_outbox(data_source: &str, status: corriere_sql::OutboxStatus) {
     ] {
         describe_gauge!(name, description);
         gauge!(name, "data_source" => data_source.to_owned()).set(value);
+    }
+}
+
+fn sample_job(job: &'static str, status: &JobStatus) {
+    for (name, description, time) in [
+        ("corriere_job_last_run_timestamp_seconds", "Latest completed occurrence.", status.last_run),
+        (
+            "corriere_job_next_run_timestamp_seconds",
+            "First occurrence that has not been sent.",
+            status.next_run,
+        ),
+    ] {
+        describe_gauge!(name, description);
+        gauge!(name, "job" => job).set(time.unwrap_or_default().0 as f64 / 1_000.0);
     }
 }
 

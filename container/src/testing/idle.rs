@@ -103,7 +103,7 @@ impl RunningTestApp {
         let mut stable_polls = 0;
         let mut previous = (DestinationStats::default(), 0);
         loop {
-            let is_firing = broker.fire_scheduled(destination);
+            let is_firing = self.fire_job(container).await || broker.fire_scheduled(destination);
             let counts = broker.counts(destination).unwrap_or_default();
             let delayed = broker.delayed(destination);
             let status = container.status();
@@ -130,6 +130,26 @@ impl RunningTestApp {
             previous = (counts, delayed);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Claims the due occurrence of a job. Returns whether it has yet to reach the broker.
+    async fn fire_job(&self, container: &ListenerContainer) -> bool {
+        let Some(job) = &container.settings().job else { return false };
+        if !container.is_receiving() || !container.awaited_requests().is_empty() {
+            return false;
+        }
+        // The job's status must be read after its run has ended.
+        let is_busy = container.status().busy > 0;
+        if job.tick().await.is_none() {
+            return true;
+        }
+        #[cfg(feature = "sql")]
+        for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
+            if !outbox.is_idle().await.unwrap_or(false) {
+                return true;
+            }
+        }
+        is_busy
     }
 
     /// Returns whether `queue` holds requests that stay there until the test acts.

@@ -65,17 +65,29 @@ pub(super) const KEYS: &[&str] = &[
     "idempotent.store",
     "idempotent.capacity",
     "idempotent.enabled",
+    "cron",
+    "zone",
+    "every",
+    "allow_overlap",
+    "data_source",
 ];
 
 /// Boolean keys, for which `key` is short for `key = true`.
-const FLAGS: &[&str] =
-    &["durable", "shared", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
+const FLAGS: &[&str] = &[
+    "durable",
+    "shared",
+    "no_local",
+    "allow_overlap",
+    "redelivery.non_blocking",
+    "circuit_breaker.count_trials",
+];
 
 /// Nested settings that can be enabled by name alone. For example, `idempotent` is short for
 /// `idempotent(enabled = true)`.
 const FEATURES: &[&str] = &["circuit_breaker", "idempotent"];
 
 const DURATION_KEYS: &[&str] = &[
+    "every",
     "shutdown_timeout",
     "idle_timeout",
     "recovery_interval",
@@ -141,7 +153,10 @@ impl Listener {
         let mut listener = Self { id: None, settings: Vec::new() };
         let mut errors = Error::accumulator();
         // If a key is invalid, it may be the misspelled destination.
-        if errors.handle(listener.add_all("", &items)).is_some() && !items.iter().any(is_destination) {
+        if errors.handle(listener.add_all("", &items)).is_some()
+            && !items.iter().any(is_destination)
+            && !items.iter().any(is_schedule)
+        {
             errors.push(Error::custom("missing destination; expected `queue = \"…\"` or `topic = \"…\"`"));
         }
         errors.handle(listener.check_combination());
@@ -348,4 +363,10 @@ pub(super) fn constant_name(id: &str) -> String {
 fn is_destination(item: &NestedMeta) -> bool {
     let NestedMeta::Meta(meta) = item else { return false };
     ["queue", "topic", "destination"].iter().any(|key| meta.path().is_ident(key))
+}
+
+/// Returns whether `item` makes the listener a job, whose queue has a default.
+pub(super) fn is_schedule(item: &NestedMeta) -> bool {
+    let NestedMeta::Meta(meta) = item else { return false };
+    meta.path().is_ident("cron") || meta.path().is_ident("every")
 }

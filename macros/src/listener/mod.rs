@@ -1,4 +1,4 @@
-//! Implements the `#[jms_listener]` and `#[jms_listeners]` attributes.
+//! Implements the `#[jms_listener]`, `#[jms_listeners]` and `#[scheduled]` attributes.
 
 mod ack_mode;
 mod arguments;
@@ -13,13 +13,14 @@ mod parity_tests;
 pub(crate) mod saga;
 mod type_dispatch;
 
+use darling::ast::NestedMeta;
 use darling::{Error, Result};
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 use syn::{Item, ItemFn, ItemImpl, TraitItemFn};
 
 use crate::argument::both;
-use arguments::Listener;
+use arguments::{Listener, is_schedule};
 use emit::Handler;
 use function::Function;
 
@@ -36,6 +37,29 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
     }
     let error = not_a_function(item).write_errors();
     quote!(#error #item)
+}
+
+/// Expands a job, which is a listener with a schedule.
+pub(crate) fn expand_job(arguments: TokenStream, item: &TokenStream) -> TokenStream {
+    if let Err(error) = check_job(arguments.clone(), item) {
+        let error = error.write_errors();
+        return quote!(#error #item);
+    }
+    expand(arguments, item)
+}
+
+fn check_job(arguments: TokenStream, item: &TokenStream) -> Result<()> {
+    if NestedMeta::parse_meta_list(arguments)?.into_iter().filter(is_schedule).count() != 1 {
+        return Err(Error::custom(
+            "a job needs one schedule; expected `cron = \"0 3 * * *\"` or `every = \"30s\"`",
+        ));
+    }
+    match syn::parse2::<ItemFn>(item.clone()) {
+        Ok(function) if function.sig.asyncness.is_some() && function.sig.receiver().is_none() => Ok(()),
+        _ => {
+            Err(Error::custom("`#[corriere::scheduled]` can only be applied to an `async fn` without `self`"))
+        }
+    }
 }
 
 /// Generates a type that is named after the function and holds its `ListenerDef` constants.

@@ -6,6 +6,7 @@ mod delay_store;
 mod driver;
 mod holds;
 pub(crate) mod inbox;
+mod job;
 pub(crate) mod keys;
 mod publish;
 mod relay;
@@ -29,6 +30,7 @@ pub use self::begin::BeginWrite;
 pub use self::driver::Driver;
 use self::holds::Holds;
 pub use self::inbox::{Inbox, InboxError, InboxTransaction};
+pub use self::job::JobRow;
 pub use self::keys::MESSAGE_KEY;
 pub use self::relay::OutboxOptions;
 use self::relay::Relay;
@@ -115,6 +117,13 @@ impl Outbox {
     #[must_use]
     pub fn connection_factory(&self) -> &ConnectionFactory {
         &self.relay.factory
+    }
+
+    /// Returns the row of the recurring job `name`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn job(&self, name: &str) -> JobRow {
+        JobRow { relay: Arc::clone(&self.relay), name: keys::bounded(name.to_owned()) }
     }
 
     /// Returns the kind of database.

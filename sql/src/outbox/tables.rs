@@ -30,6 +30,8 @@ pub(super) const SCHEMA: Schema = Schema {
         "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+        "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
+         completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
     ]],
 };
 
@@ -258,6 +260,8 @@ impl Tables {
             "INSERT INTO corriere_inbox SELECT * FROM corriere_inbox WHERE 1 = 0",
             "UPDATE corriere_inbox SET processed_at = 0 WHERE 1 = 0",
             "DELETE FROM corriere_inbox WHERE 1 = 0",
+            "INSERT INTO corriere_jobs SELECT * FROM corriere_jobs WHERE 1 = 0",
+            "UPDATE corriere_jobs SET claimed = 0 WHERE 1 = 0",
         ] {
             self.pool.execute(statement).await?;
         }
@@ -274,12 +278,12 @@ fn row_limit(average_size: usize) -> usize {
 
 /// Returns the longest time that a valid relay lease can have left. A lease with more was taken before the database's
 /// clock was set back. The margin allows for a slow statement, and for a holder with a longer `lease`.
-fn max_lease_millis(lease: Duration) -> i64 {
+pub(super) fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }
 
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
-fn millis(duration: Duration) -> i64 {
+pub(super) fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
 }
 

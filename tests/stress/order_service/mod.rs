@@ -3,6 +3,7 @@
 //!
 //! `CORRIERE_ORDERS` sets the number of orders. For every 50 of them there is one restart and one kill.
 
+mod jobs;
 mod process;
 mod service;
 

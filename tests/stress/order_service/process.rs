@@ -11,6 +11,7 @@ use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::process::KillOnDrop;
 use tokio::sync::oneshot;
 
+use super::jobs::JOBS;
 use super::service::LISTENERS;
 
 const CONFIG_VARIABLE: &str = "ORDER_SERVICE_CONFIG";
@@ -20,7 +21,7 @@ const READY: &str = "the process is ready";
 pub(super) struct Process(KillOnDrop);
 
 impl Process {
-    /// Starts the service, or only a broker if `config` has no data source.
+    /// Starts the service, only its jobs if `config` mentions them, or only a broker if it has no data source.
     pub(super) async fn start(config: &str) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "order_service::process::child", "--ignored", "--nocapture"]);
@@ -59,7 +60,13 @@ impl Process {
 async fn child() {
     let Ok(config) = env::var(CONFIG_VARIABLE) else { return };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
-    let listeners = if config.contains("data_sources") { LISTENERS.to_vec() } else { Vec::new() };
+    let listeners = if config.contains("listeners.exclusive_job") {
+        JOBS.to_vec()
+    } else if config.contains("data_sources") {
+        LISTENERS.to_vec()
+    } else {
+        Vec::new()
+    };
     let builder = Application::from_document(Document::from_text("order service", &config).unwrap());
     let app = builder.listeners(listeners).start().await.unwrap();
     println!("{READY}");

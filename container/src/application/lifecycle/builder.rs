@@ -13,6 +13,7 @@ use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::jobs::JobTasks;
 use super::registrar::Launcher;
 use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
@@ -422,6 +423,7 @@ impl ApplicationBuilder {
             observer: self.observer.clone(),
             embedded_name: embedded_name.map(str::to_owned),
             started: CancellationToken::new(),
+            jobs: JobTasks::default(),
         });
         if let Err(error) = launcher.start_all(&mut listeners).await {
             // Stop the listeners that did start before their beans are closed.

@@ -1,6 +1,7 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+mod jobs;
 #[cfg(feature = "sql")]
 pub(crate) mod publishers;
 mod registrar;
@@ -283,6 +284,7 @@ impl Application {
         self.monitor.set_stopping();
         #[cfg(feature = "sql")]
         self.publishers.stop();
+        self.launcher.jobs.stop_all();
         self.containers.seal();
         if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
             self.close_phase(phase);

@@ -10,6 +10,7 @@ use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use super::jobs::{JobTasks, create_job};
 use crate::application::Error;
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::{NamedFactory, vm_name};
@@ -66,6 +67,8 @@ impl ListenerRegistrar {
         let subscribed = launcher.wait_until_subscribed(&container).await;
         if subscribed.is_err() {
             launcher.containers.remove(&container).await;
+        } else {
+            launcher.jobs.start(&container, &launcher.containers).await;
         }
         subscribed
     }
@@ -77,6 +80,7 @@ impl ListenerRegistrar {
     /// # Errors
     /// Fails if the id is unknown or the application has stopped.
     pub async fn unregister(&self, id: &str) -> Result<StopReport, Error> {
+        self.launcher(id)?.jobs.stop(id);
         let containers = self.launcher(id)?.containers.clone();
         Ok(containers.remove(&ListenerRegistry::new(&containers).get(id)?).await)
     }
@@ -101,6 +105,7 @@ pub(super) struct Launcher {
     pub(super) embedded_name: Option<String>,
     /// Cancelled when the first listeners have subscribed. No handler runs earlier.
     pub(super) started: CancellationToken,
+    pub(super) jobs: JobTasks,
 }
 
 impl Launcher {
@@ -111,6 +116,9 @@ impl Launcher {
         }
         let containers = self.containers.all();
         try_join_all(containers.iter().map(|container| self.wait_until_subscribed(container))).await?;
+        for container in &containers {
+            self.jobs.start(container, &self.containers).await;
+        }
         self.started.cancel();
         Ok(())
     }
@@ -133,6 +141,9 @@ impl Launcher {
         settings.observer.clone_from(&self.observer);
         if let Some(name) = &planned.message_converter {
             settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
+        }
+        if let Some(job) = &planned.job {
+            settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }
         Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
     }

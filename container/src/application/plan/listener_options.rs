@@ -92,7 +92,7 @@ impl Planner<'_> {
         None
     }
 
-    fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
+    pub(super) fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
         let (found, expected) = (found.to_owned(), expected.to_owned());
         self.problems.push(ConfigError::Value { location: location.clone(), found, expected });
     }

@@ -14,10 +14,12 @@ use corriere_templates::MessageConverter;
 use super::beans::{PlannedConverter, converter_dependency};
 use super::converter_stub::ConverterStub;
 use super::factories::NamedFactory;
+use super::jobs::default_queue;
 use super::subscriptions::{NamedSubscription, sharing_saga};
 use super::{ConfigNotice, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, known_names};
+use crate::job::JobSettings;
 use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
 
@@ -39,6 +41,7 @@ pub struct PlannedListener {
     pub message_converter: Option<String>,
     /// The effective container settings.
     pub settings: ContainerSettings,
+    pub(crate) job: Option<JobSettings>,
 }
 
 impl fmt::Display for PlannedListener {
@@ -203,6 +206,8 @@ impl Planner<'_> {
         let factory = factory?;
         let subscription = self.subscription(listener, table, &destination, &factory);
 
+        let job = self.job(listener, table, &destination, &factory);
+
         let container = container?;
         let NamedFactory { name: connection_factory, factory, .. } = factory;
         let (subscription, factory) = match subscription? {
@@ -245,6 +250,7 @@ impl Planner<'_> {
             connection_factory,
             message_converter,
             settings,
+            job: job?,
         })
     }
 
@@ -304,8 +310,13 @@ impl Planner<'_> {
         let (location, found) = match (&table.queue, &table.topic) {
             (Some(queue), _) => (&queue.location, destinations.queue(&queue.value)),
             (None, Some(topic)) => (&topic.location, destinations.topic(&topic.value)),
-            // The definition has a destination that is invalid, and that error has been reported.
-            (None, None) if listener.setting("queue").or(listener.setting("topic")).is_some() => return None,
+            (None, None) if table.is_job() => (&table.location, destinations.queue(&default_queue(listener))),
+            // The definition has a destination or a schedule that is invalid, and that error has been reported.
+            (None, None)
+                if ["queue", "topic", "cron", "every"].iter().any(|key| listener.setting(key).is_some()) =>
+            {
+                return None;
+            }
             (None, None) => {
                 self.problems.push(ConfigError::Missing {
                     location: in_definition(listener, "queue"),

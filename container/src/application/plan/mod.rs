@@ -9,6 +9,7 @@ mod converters;
 mod data_source;
 pub(super) mod defaults;
 pub(super) mod factories;
+mod jobs;
 mod listener_options;
 mod listeners;
 mod notice;

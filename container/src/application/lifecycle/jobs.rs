@@ -1,0 +1,57 @@
+//! Starts and stops the tasks that claim the occurrences of jobs.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::application::Error;
+use crate::job::{BrokerStore, Job, JobSettings, JobStore};
+use crate::listener_container::{
+    ContainerSet, ContainerSettings, ContainerState, ListenerContainer, ListenerRegistry,
+};
+
+pub(super) fn create_job(
+    id: &'static str,
+    job: &JobSettings,
+    listener: &ContainerSettings,
+) -> Result<Arc<Job>, Error> {
+    let queue = listener.destination.clone();
+    let store: Arc<dyn JobStore> = match &job.data_source {
+        #[cfg(feature = "sql")]
+        Some(name) => {
+            let outbox = listener.beans.named::<corriere_sql::Outbox>(name)?;
+            Arc::new(crate::job::SqlStore::new(&outbox, queue))
+        }
+        #[cfg(not(feature = "sql"))]
+        Some(name) => unreachable!("the plan rejects data source `{name}` without a database feature"),
+        None => Arc::new(BrokerStore::new(listener.factory.clone(), queue)),
+    };
+    Ok(Arc::new(Job::new(id, job.clone(), store, listener.clock.clone())))
+}
+
+/// The task of each job, by listener id. Dropping this value aborts them.
+#[derive(Default)]
+pub(super) struct JobTasks(Mutex<HashMap<&'static str, AbortOnDropHandle<()>>>);
+
+impl JobTasks {
+    /// Does nothing unless `container` runs a job.
+    pub(super) async fn start(&self, container: &ListenerContainer, containers: &ContainerSet) {
+        let Some(job) = &container.settings().job else { return };
+        // The registry, unlike the container, does not keep the beans alive.
+        let (id, registry) = (container.listener().id, ListenerRegistry::new(containers));
+        let is_active = move || registry.get(id).is_ok_and(|it| it.status().state == ContainerState::Running);
+        job.declare().await;
+        let task = tokio::spawn(Arc::clone(job).schedule(is_active));
+        self.0.lock().insert(id, AbortOnDropHandle::new(task));
+    }
+
+    pub(super) fn stop(&self, id: &str) {
+        self.0.lock().remove(id);
+    }
+
+    pub(super) fn stop_all(&self) {
+        self.0.lock().clear();
+    }
+}

@@ -1,0 +1,129 @@
+//! Keeps a job's progress in the embedded broker.
+//!
+//! Only this process runs the job, so only `claimed` must be stored. It is the one message in the queue `QUEUE.state`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp};
+use parking_lot::Mutex;
+
+use super::occurrence::{message_for, time_of};
+use super::store::{JobStore, Progress};
+
+#[derive(Debug)]
+pub(crate) struct BrokerStore {
+    factory: ConnectionFactory,
+    queue: Destination,
+    /// The stored value of `claimed`, or `None` if it must be read, for example after a failed commit.
+    stored: tokio::sync::Mutex<Option<Timestamp>>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    progress: Progress,
+    holder: Option<String>,
+}
+
+impl BrokerStore {
+    pub(crate) fn new(factory: ConnectionFactory, queue: Destination) -> Self {
+        Self {
+            factory: factory.without_client_id(),
+            queue,
+            stored: tokio::sync::Mutex::default(),
+            state: Mutex::default(),
+        }
+    }
+
+    async fn open(&self) -> Result<(Session, Destination)> {
+        let state_queue = Destination::queue(&format!("{}.state", self.queue.name()))?;
+        let connection = self.factory.create_connection().await?;
+        connection.start()?;
+        Ok((connection.create_session(AcknowledgeMode::Transacted).await?, state_queue))
+    }
+
+    async fn read(&self) -> Result<Option<Timestamp>> {
+        let (session, state_queue) = self.open().await?;
+        let message = session.create_browser(&state_queue).await?.next().await?;
+        session.connection().close().await?;
+        Ok(message.as_ref().and_then(time_of))
+    }
+
+    /// Replaces the stored time, and sends it to `also_to` in the same transaction.
+    async fn write(&self, claimed: Timestamp, also_to: Option<&Destination>) -> Result<()> {
+        let (session, state_queue) = self.open().await?;
+        // A run waits for this call, so it must not wait for room that only a run would free.
+        let (message, options) = (message_for(claimed), SendOptions::default().with_timeout(Duration::ZERO));
+        if let Some(queue) = also_to {
+            session.send(queue, &message, &options).await?;
+        }
+        session.send(&state_queue, &message, &options).await?;
+        // Receiving comes last, so that a full broker does not cost the old message a delivery attempt.
+        let consumer = session.create_consumer(&state_queue).await?;
+        while consumer.receive_no_wait().await?.is_some() {}
+        session.commit().await?;
+        Ok(session.connection().close().await?)
+    }
+
+    async fn replace(
+        &self,
+        previous: Timestamp,
+        claimed: Timestamp,
+        also_to: Option<&Destination>,
+    ) -> Result<()> {
+        let mut stored = self.stored.lock().await;
+        if *stored == Some(previous) {
+            *stored = None;
+            self.write(claimed, also_to).await?;
+            *stored = Some(claimed);
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl JobStore for BrokerStore {
+    async fn load(&self, now: Timestamp) -> Result<Progress> {
+        let mut stored = self.stored.lock().await;
+        if stored.is_none() {
+            *stored = self.read().await?;
+        }
+        if stored.is_none() {
+            self.write(now, None).await?;
+        }
+        let mut state = self.state.lock();
+        state.progress.claimed = *stored.get_or_insert(now);
+        Ok(Progress { is_running: state.holder.is_some(), ..state.progress })
+    }
+
+    async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
+        self.replace(previous, occurrence, Some(&self.queue)).await
+    }
+
+    async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()> {
+        self.replace(previous, now, None).await?;
+        self.state.lock().progress = Progress::default();
+        Ok(())
+    }
+
+    async fn lease(&self, holder: &str) -> Result<bool> {
+        Ok(self.state.lock().holder.get_or_insert_with(|| holder.to_owned()).as_str() == holder)
+    }
+
+    fn renewal_interval(&self) -> Duration {
+        Duration::MAX
+    }
+
+    async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()> {
+        let mut state = self.state.lock();
+        state.holder.take_if(|current| current.as_str() == holder);
+        let progress = &mut state.progress;
+        if completed.max(failed) <= progress.claimed {
+            progress.completed = progress.completed.max(completed);
+            progress.failed = progress.failed.max(failed);
+        }
+        Ok(())
+    }
+}

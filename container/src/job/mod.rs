@@ -1,0 +1,165 @@
+//! Recurring jobs.
+//!
+//! A job is a listener whose messages the application sends itself. No schedule is stored. Each process computes the
+//! occurrences from its own declaration, and *claims* one by advancing the job's progress in the transaction that sends
+//! the message. The process that receives the message holds the job's *lease* while it runs the handler.
+
+mod broker_store;
+mod occurrence;
+mod recurrence;
+mod run;
+#[cfg(feature = "sql")]
+mod sql_store;
+mod store;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::{Clock, Timestamp};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+pub(crate) use self::broker_store::BrokerStore;
+pub use self::occurrence::Occurrence;
+pub(crate) use self::recurrence::{Recurrence, time_zone};
+#[cfg(feature = "sql")]
+pub(crate) use self::sql_store::SqlStore;
+pub(crate) use self::store::JobStore;
+use self::store::{Progress, in_time};
+
+/// How far the clock may be set back without repeating occurrences, as in Vixie cron.
+const MAX_SET_BACK: Duration = Duration::from_hours(3);
+/// How often an idle job reads the progress of the other processes, for its status.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a job checks whether the current run, a pause or an outage has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The validated declaration of a job.
+#[derive(Clone, Debug)]
+pub(crate) struct JobSettings {
+    pub(crate) recurrence: Recurrence,
+    pub(crate) allow_overlap: bool,
+    /// The name of the data source that stores the progress, or `None` if the embedded broker does.
+    pub(crate) data_source: Option<String>,
+}
+
+/// A job in a running application.
+#[derive(Debug)]
+pub struct Job {
+    id: &'static str,
+    settings: JobSettings,
+    store: Arc<dyn JobStore>,
+    clock: Clock,
+    status: Mutex<JobStatus>,
+}
+
+/// What this process last saw of a job.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobStatus {
+    /// The latest occurrence that a successful run has covered.
+    pub(crate) last_run: Option<Timestamp>,
+    /// The first occurrence that has not been claimed.
+    pub(crate) next_run: Option<Timestamp>,
+    /// The reason why occurrences cannot be claimed.
+    pub(crate) problem: Option<String>,
+}
+
+impl Job {
+    pub(crate) fn new(
+        id: &'static str,
+        settings: JobSettings,
+        store: Arc<dyn JobStore>,
+        clock: Clock,
+    ) -> Self {
+        Self { id, settings, store, clock, status: Mutex::default() }
+    }
+
+    pub(crate) fn status(&self) -> JobStatus {
+        self.status.lock().clone()
+    }
+
+    /// Claims the occurrences while `is_active` returns `true`, until the future is dropped.
+    pub(crate) async fn schedule(self: Arc<Self>, is_active: impl Fn() -> bool) {
+        loop {
+            let next = if is_active() { self.tick().await } else { None };
+            match next {
+                Some(next) => _ = timeout(REFRESH_INTERVAL, self.clock.sleep_until(next)).await,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Stores the progress of a new job, so that its first occurrence is not missed if the application stops at once.
+    pub(crate) async fn declare(&self) {
+        if let Err(error) = in_time(self.load()).await {
+            self.report(&error);
+        }
+    }
+
+    /// Claims the latest occurrence if one is due. Returns the time of the next, or `None` if the due one must wait.
+    pub(crate) async fn tick(&self) -> Option<Timestamp> {
+        match in_time(self.claim_due()).await {
+            Ok(next) => {
+                self.status.lock().problem = None;
+                next
+            }
+            Err(error) => {
+                self.report(&error);
+                None
+            }
+        }
+    }
+
+    async fn claim_due(&self) -> anyhow::Result<Option<Timestamp>> {
+        let mut progress = self.load().await?;
+        let (recurrence, now) = (&self.settings.recurrence, self.clock.now());
+        if progress.claimed.since(now) > MAX_SET_BACK {
+            tracing::warn!(
+                job = self.id,
+                "the job's last occurrence is hours ahead of the clock; continuing from now"
+            );
+            self.store.reset(progress.claimed, now).await?;
+            return Ok(None);
+        }
+        if let Some(occurrence) = recurrence.latest(progress.claimed, now) {
+            if progress.is_running && !self.settings.allow_overlap {
+                return Ok(None);
+            }
+            self.store.claim(progress.claimed, occurrence).await?;
+            progress = self.load().await?;
+        }
+        Ok(Some(recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX))))
+    }
+
+    async fn load(&self) -> anyhow::Result<Progress> {
+        let progress = self.store.load(self.clock.now()).await?;
+        let mut status = self.status.lock();
+        status.last_run = (progress.completed.0 > 0).then_some(progress.completed);
+        status.next_run = self.settings.recurrence.after(progress.claimed);
+        Ok(progress)
+    }
+
+    fn report(&self, error: &anyhow::Error) {
+        let previous = self.status.lock().problem.replace(error.to_string());
+        if previous.is_none() {
+            tracing::warn!(job = self.id, %error, "cannot schedule the job; retrying");
+        }
+    }
+}
+
+impl fmt::Display for JobStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(problem) = &self.problem {
+            write!(f, "cannot schedule the job: {problem}; ")?;
+        }
+        write!(f, "last run: {}, next run: {}", describe(self.last_run), describe(self.next_run))
+    }
+}
+
+fn describe(time: Option<Timestamp>) -> String {
+    match time.map(|time| jiff::Timestamp::from_millisecond(time.0.cast_signed())) {
+        Some(Ok(time)) => time.to_string(),
+        _ => "none".to_owned(),
+    }
+}

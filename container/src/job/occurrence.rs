@@ -1,0 +1,45 @@
+//! The message that starts a run, and the handler argument that describes it.
+
+use corriere_core::{Body, Message, Timestamp, Value};
+
+use crate::listener::{FromDelivery, Invocation, ListenerError};
+
+/// The name of the property that holds the time of an occurrence, in milliseconds since 1970.
+const TIME: &str = "corriereOccurrence";
+
+/// The argument that tells a `#[corriere::scheduled]` function which occurrence it handles.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// #[corriere::scheduled(every = "1h")]
+/// async fn chime(occurrence: Occurrence) {
+///     println!("it is {}:00 UTC", occurrence.time.0 / 3_600_000 % 24);
+/// }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Occurrence {
+    /// The time at which the run was due, which stays the same when it is retried. If someone has started the run by
+    /// sending a message, this is the time of that send.
+    pub time: Timestamp,
+}
+
+#[diagnostic::do_not_recommend]
+impl FromDelivery for Occurrence {
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        let message = invocation.message();
+        Ok(Self { time: time_of(message).unwrap_or(message.headers().timestamp) })
+    }
+}
+
+pub(super) fn message_for(time: Timestamp) -> Message {
+    let mut message = Message::new(Body::Empty);
+    message.properties_mut_unchecked().set_unchecked(TIME, Value::Long(time.0.cast_signed()));
+    message
+}
+
+pub(super) fn time_of(message: &Message) -> Option<Timestamp> {
+    let millis = message.property::<i64>(TIME).ok()??;
+    u64::try_from(millis).ok().map(Timestamp)
+}

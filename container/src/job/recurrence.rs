@@ -1,0 +1,120 @@
+//! Computes the occurrences of a job.
+
+use std::time::Duration;
+
+use corriere_core::Timestamp;
+use croner::Cron;
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::tz::TimeZone;
+
+/// The times at which a job is due.
+#[derive(Clone, Debug)]
+pub(crate) enum Recurrence {
+    /// Each multiple of the period since 1970, on which all processes agree.
+    Every(Duration),
+    Cron(Box<Cron>, TimeZone),
+}
+
+/// Looks up `UTC`, `system` or a name in the IANA time zone database.
+pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
+    match name {
+        "UTC" => Ok(TimeZone::UTC),
+        "system" => TimeZone::try_system(),
+        name => TimeZone::get(name),
+    }
+}
+
+impl Recurrence {
+    /// Parses an expression, which must match some time after `now`.
+    pub(crate) fn cron(expression: &str, zone: TimeZone, now: Timestamp) -> Result<Self, String> {
+        if !expression.is_ascii() {
+            return Err("it is not ASCII".to_owned());
+        }
+        // Spring accepts `0/5` for `*/5`.
+        let parser =
+            CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
+        let cron = parser.build().parse(expression).map_err(|error| error.to_string())?;
+        let recurrence = Self::Cron(Box::new(cron), zone);
+        match recurrence.after(now) {
+            Some(_) => Ok(recurrence),
+            None => Err("this one never matches".to_owned()),
+        }
+    }
+
+    /// Returns the first occurrence that is later than `time`.
+    pub(super) fn after(&self, time: Timestamp) -> Option<Timestamp> {
+        match self {
+            Self::Every(period) => {
+                let period = u64::try_from(period.as_millis()).ok()?.max(1);
+                (time.0 / period + 1).checked_mul(period).map(Timestamp)
+            }
+            Self::Cron(cron, zone) => {
+                let start = jiff::Timestamp::from_second((time.0 / 1_000).cast_signed()).ok()?;
+                let next = cron.find_next_occurrence(&start.to_zoned_datetime(zone.clone()), false).ok()?;
+                Some(Timestamp(next.timestamp().as_millisecond().unsigned_abs()))
+            }
+        }
+    }
+
+    /// Returns the last occurrence that is later than `since`, but not later than `now`.
+    pub(super) fn latest(&self, since: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let mut latest = self.after(since).filter(|first| *first <= now)?;
+        // A binary search, because an outage can span millions of occurrences. None lies between `end` and `now`.
+        let mut end = now;
+        while latest < end {
+            let middle = Timestamp(latest.0.midpoint(end.0));
+            match self.after(middle) {
+                Some(later) if middle < later && later <= now => latest = later,
+                _ => end = middle,
+            }
+        }
+        Some(latest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(text: &str) -> Timestamp {
+        Timestamp(text.parse::<jiff::Timestamp>().unwrap().as_millisecond().unsigned_abs())
+    }
+
+    fn in_rome(expression: &str) -> Recurrence {
+        // The test machine may have no time zone database.
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        Recurrence::cron(expression, zone, Timestamp(0)).unwrap()
+    }
+
+    /// Returns what a process claims if it looks every seven minutes.
+    fn claims(expression: &str, start: &str, end: &str) -> Vec<Timestamp> {
+        let (recurrence, mut claims) = (in_rome(expression), Vec::new());
+        for now in (at(start).0..at(end).0).step_by(7 * 60_000) {
+            let since = claims.last().copied().unwrap_or(at(start));
+            claims.extend(recurrence.latest(since, Timestamp(now)));
+        }
+        claims
+    }
+
+    #[test]
+    fn daily_job_runs_once_a_day_across_daylight_saving_changes() {
+        let spring = claims("30 2 * * *", "2026-03-28T12:00Z", "2026-03-30T12:00Z");
+        assert_eq!(spring, ["2026-03-29T01:00Z", "2026-03-30T00:30Z"].map(at));
+        let autumn = claims("30 2 * * *", "2026-10-24T12:00Z", "2026-10-26T12:00Z");
+        assert_eq!(autumn, ["2026-10-25T00:30Z", "2026-10-26T01:30Z"].map(at));
+    }
+
+    #[test]
+    fn hourly_job_runs_in_both_repeated_hours() {
+        let runs = claims("0 30 * * * *", "2026-10-25T00:00Z", "2026-10-25T03:00Z");
+        assert_eq!(runs, ["2026-10-25T00:30Z", "2026-10-25T01:30Z", "2026-10-25T02:30Z"].map(at));
+    }
+
+    #[test]
+    fn years_of_missed_occurrences_collapse_into_the_latest() {
+        for recurrence in [in_rome("*/2 * * * * *"), Recurrence::Every(Duration::from_secs(2))] {
+            let latest = recurrence.latest(at("2020-01-01T00:00Z"), at("2026-06-01T10:00:03.5Z"));
+            assert_eq!(latest, Some(at("2026-06-01T10:00:02Z")));
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! What the processes that declare a job share.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use async_trait::async_trait;
+use corriere_core::Timestamp;
+
+/// The time after which a store that does not respond is considered unavailable.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How far a job has got. A time of zero means never.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// The latest occurrence that has been sent, or else the time at which the job was first declared.
+    pub(super) claimed: Timestamp,
+    /// The latest occurrence that a successful run has covered.
+    pub(super) completed: Timestamp,
+    /// The latest occurrence whose run has failed.
+    pub(super) failed: Timestamp,
+    /// Whether a run holds the lease.
+    pub(super) is_running: bool,
+}
+
+impl Progress {
+    /// Returns whether another run has done the work of `occurrence`. That is never assumed of one that may have
+    /// failed, because an operator who retries a dead letter expects it to run.
+    pub(super) fn covers(self, occurrence: Timestamp) -> bool {
+        self.failed < occurrence && occurrence <= self.completed
+    }
+}
+
+/// The progress and the lease of one job.
+#[async_trait]
+pub(crate) trait JobStore: Debug + Send + Sync {
+    /// Reads the progress. A new job starts at `now`.
+    async fn load(&self, now: Timestamp) -> Result<Progress>;
+
+    /// Atomically advances `claimed` and sends the occurrence. Does nothing unless `claimed` is still `previous`.
+    async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()>;
+
+    /// Makes the job start afresh at `now`. Does nothing unless `claimed` is still `previous`.
+    async fn reset(&self, previous: Timestamp, now: Timestamp) -> Result<()>;
+
+    /// Takes or renews the lease. Returns `false` if it has another holder.
+    async fn lease(&self, holder: &str) -> Result<bool>;
+
+    /// Returns how often a holder must renew the lease.
+    fn renewal_interval(&self) -> Duration;
+
+    /// Raises `completed` and `failed`, though not beyond `claimed`, and releases the lease if `holder` has it.
+    async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()>;
+}
+
+/// Fails if a request to a store hangs.
+pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
+    response.map_err(|_| anyhow!("the job's store did not respond within {RESPONSE_TIMEOUT:?}"))?
+}

@@ -1,0 +1,172 @@
+//! Tests recurring jobs, with their progress in the embedded broker and in a database.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere::core::Timestamp;
+use corriere::prelude::*;
+use corriere::testing::RunningTestApp;
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::broker_helpers::{TestBroker, with_clock_running};
+use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use tokio::sync::{Semaphore, mpsc};
+
+const STORES: [&str; 2] = ["", "data_sources.db.url = 'sqlite:unused'"];
+const HOUR: u64 = 3_600;
+const QUEUE: &str = "jobs.optional.report_hour";
+
+#[corriere::scheduled(
+    cron = "0 * * * *",
+    zone = "UTC",
+    send_to = "hours",
+    redelivery(maximum_redeliveries = 0)
+)]
+async fn report_hour(occurrence: Occurrence, is_failing: Bean<AtomicBool>) -> anyhow::Result<u64> {
+    anyhow::ensure!(!is_failing.swap(false, Ordering::Relaxed), "the test makes this run fail");
+    Ok(occurrence.time.0 / 1_000 / HOUR % 24)
+}
+
+async fn start(config: &str) -> RunningTestApp {
+    TestApp::new().config(config).listeners([report_hour::DEF]).bean(AtomicBool::new(false)).start().await
+}
+
+/// Advances the clock, and returns the hours that the job has reported since the last call.
+async fn runs_after(app: &RunningTestApp, seconds: u64) -> Vec<u64> {
+    app.advance(secs(seconds));
+    app.idle().await;
+    let (template, mut hours) = (app.template().with_receive_timeout(ReceiveTimeout::NoWait), Vec::new());
+    while let Some(hour) = template.receive_and_convert_from("hours").await.unwrap() {
+        hours.push(hour);
+    }
+    hours
+}
+
+#[tokio::test]
+async fn restarts_neither_repeat_nor_reset_a_job_and_missed_occurrences_collapse() {
+    for config in STORES {
+        let app = start(config).await;
+        assert!(runs_after(&app, HOUR - 1).await.is_empty());
+        let app = app.restart().await;
+        assert_eq!(runs_after(&app, 1).await, [1]);
+        let app = app.crash().await;
+        assert!(runs_after(&app, 1).await.is_empty());
+
+        let app = app.stop().await;
+        app.advance(secs(5 * HOUR));
+        let app = app.start().await;
+        assert_eq!(runs_after(&app, 0).await, [6]);
+        let detail = || app.application().health().liveness().components["jobs.report_hour"].detail.clone();
+        let expected = "last run: 2026-01-01T06:00:00Z, next run: 2026-01-01T07:00:00Z";
+        wait_until("the health report shows the run", || detail().as_deref() == Some(expected)).await;
+    }
+}
+
+#[tokio::test]
+async fn failed_run_is_dead_lettered_and_can_be_retried_after_later_runs() {
+    for config in STORES {
+        let app = start(config).await;
+        app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+        assert!(runs_after(&app, HOUR).await.is_empty());
+        assert_eq!(runs_after(&app, HOUR).await, [2]);
+        app.send_message(QUEUE, &app.dead_letters(QUEUE).await[0]).await;
+        assert_eq!(runs_after(&app, 0).await, [1]);
+    }
+}
+
+#[tokio::test]
+async fn backlog_collapses_unless_runs_may_overlap() {
+    for (allow_overlap, expected) in [(false, &[1][..]), (true, &[1, 2, 3])] {
+        // The failed first run blocks the listener until its retry.
+        let app = start(&format!(
+            "[listeners.report_hour]\nallow_overlap = {allow_overlap}\n\
+             redelivery = {{ maximum_redeliveries = 1, initial_delay = '150m' }}"
+        ))
+        .await;
+        app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+        for _ in 0..3 {
+            assert!(runs_after(&app, HOUR).await.is_empty());
+        }
+        assert_eq!(runs_after(&app, HOUR - 1).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn job_follows_only_a_large_step_back_of_the_clock() {
+    for config in STORES {
+        let app = start(config).await;
+        let set_back = |hours: u64| app.clock().set(Timestamp(app.clock().now().0 - hours * HOUR * 1_000));
+        assert_eq!(runs_after(&app, 10 * HOUR).await, [10]);
+        set_back(1);
+        assert!(runs_after(&app, 0).await.is_empty() && runs_after(&app, HOUR).await.is_empty());
+        set_back(8);
+        assert!(runs_after(&app, 0).await.is_empty());
+        assert_eq!(runs_after(&app, HOUR).await, [3]);
+    }
+}
+
+#[tokio::test]
+async fn configured_period_replaces_the_cron_expression() {
+    let app = start("listeners.report_hour.every = '2h'").await;
+    assert_eq!(runs_after(&app, 3 * HOUR).await, [2]);
+}
+
+#[test]
+fn invalid_job_fails_the_configuration_check() {
+    for (config, expected) in [
+        ("listeners.report_hour.cron = '61 * * * *'", "a cron expression such as"),
+        ("listeners.report_hour.cron = '0 0 30 2 *'", "never matches"),
+        ("listeners.report_hour.zone = 'Europe/Atlantis'", "a time zone such as"),
+        ("listeners.report_hour.every = '0s'", "listeners.report_hour.every"),
+        ("listeners.report_hour = { every = '1h', zone = 'UTC' }", "either `every`"),
+        ("listeners.report_hour.topic = 'hours'", "one queue of its own"),
+        ("connection_factories.default.url = 'tcp://127.0.0.1:1'", "`[data_sources.NAME]`"),
+        ("data_sources = { a.url = 'sqlite:a', b.url = 'sqlite:b' }", "`a` or `b`"),
+    ] {
+        let builder = application_builder(config).add_listener(report_hour::DEF).bean(AtomicBool::new(false));
+        let error = builder.check().unwrap_err().to_string();
+        assert!(error.contains(expected), "{config}: {error}");
+    }
+}
+
+/// The tests of the outbox run this scenario on each database.
+pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
+    let broker = TestBroker::start();
+    let (sender, mut events) = mpsc::unbounded_channel();
+    let permits = Arc::new(Semaphore::new(0));
+    let gate = Arc::clone(&permits);
+    let handler = move || {
+        let (sender, gate) = (sender.clone(), Arc::clone(&gate));
+        async move {
+            sender.send("start").unwrap();
+            gate.acquire().await.unwrap().forget();
+            sender.send("end").unwrap();
+        }
+    };
+    let job = ListenerDef::new("slow", handler).set("every", "1h").set("prefetch", "0");
+    let mut apps = Vec::new();
+    for _ in 0..2 {
+        let builder =
+            application_builder("data_sources.db.outbox_lease = '10m'").set("data_sources.db.url", url);
+        let builder = builder.connection_factory("broker", broker.factory("")).clock(broker.clock.clone());
+        apps.push(builder.add_listener(job.clone()).start().await.unwrap());
+    }
+    broker.clock.advance(secs(HOUR));
+    assert_eq!(or_timeout(events.recv()).await, Some("start"));
+
+    // An operator starts another run, which reaches the idle instance.
+    broker.send(&queue("jobs.slow"), ["now"]).await;
+    let has_received = |app: &Application| {
+        let status = app.container("slow").unwrap().status();
+        status.busy > 0 || status.failed > 0
+    };
+    wait_until("both instances have a message", || apps.iter().all(has_received)).await;
+    assert!(tokio::time::timeout(secs(1) / 2, events.recv()).await.is_err(), "the runs overlap");
+    permits.add_permits(2);
+    for expected in ["end", "start", "end"] {
+        assert_eq!(with_clock_running(&broker.clock, or_timeout(events.recv())).await, Some(expected));
+    }
+    broker.wait_until(&queue("jobs.slow"), |stats| stats.pending == 0).await;
+    for app in apps {
+        app.stop().await;
+    }
+}
