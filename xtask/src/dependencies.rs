@@ -77,7 +77,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         "corriere-server" => {
             (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION])
         }
-        "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
+        "corriere-examples" | "checkout" | "reminders" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => return Vec::new(),
         _ if matches!(directory, Some("transports" | "providers")) => (&[CORE, NET], &[]),
