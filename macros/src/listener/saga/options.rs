@@ -43,7 +43,7 @@ impl Options {
         let items = NestedMeta::parse_meta_list(arguments)?;
         let mut errors = Error::accumulator();
         let (settings, own): (Vec<_>, Vec<_>) =
-            items.into_iter().partition(|item| has_key(item, arguments::KEYS));
+            items.into_iter().partition(|item| has_key(item, arguments::KEYS) && !has_key(item, KEYS));
         for item in own {
             errors.handle(options.add(&item).map_err(|error| error.with_span(&item)));
         }
