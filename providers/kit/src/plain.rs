@@ -1,0 +1,318 @@
+//! Converts between a [`Message`] and a plain payload with text headers, which any client of a broker can read.
+//!
+//! Each property is a header of the same name. The headers that start with `jms-` hold the JMS headers and the types,
+//! and other clients can ignore and omit them.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use corriere_core::message::{MapBody, ObjectBody, StreamBody};
+use corriere_core::{
+    Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value,
+};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+
+/// The header for the message id.
+pub const MESSAGE_ID: &str = "jms-message-id";
+/// The header for the correlation id.
+pub const CORRELATION_ID: &str = "jms-correlation-id";
+/// The header for the reply destination, such as `queue://replies`. A name without a scheme is a queue.
+pub const REPLY_TO: &str = "jms-reply-to";
+/// The header for the time of the send, in milliseconds since 1970.
+pub const TIMESTAMP: &str = "jms-timestamp";
+/// The header for the time at which the message expires, in milliseconds since 1970.
+pub const EXPIRATION: &str = "jms-expiration";
+const PRESERVED_ID: &str = "jms-preserved-id";
+const MESSAGE_TYPE: &str = "jms-type";
+const PRIORITY: &str = "jms-priority";
+const DELIVERY_MODE: &str = "jms-delivery-mode";
+const BODY_TYPE: &str = "jms-body";
+/// The list of the headers that are not plain strings, such as `count=int,note=escaped`. The names of the listed
+/// headers are percent-encoded.
+const HEADER_TYPES: &str = "jms-header-types";
+
+const NON_PERSISTENT: &str = "non-persistent";
+/// The headers of other clients that stand for a property of Corriere.
+const SYNONYMS: [(&str, &str); 3] = [
+    ("Content-Type", Properties::CONTENT_TYPE),
+    ("content-type", Properties::CONTENT_TYPE),
+    ("__TypeId__", Properties::TYPE_NAME),
+];
+const ESCAPED_IN_VALUES: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+const ESCAPED_IN_NAMES: &AsciiSet = &ESCAPED_IN_VALUES.add(b':').add(b',').add(b'=');
+
+/// An encoded message.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// The names and values. A name is printable ASCII without a colon. A value has no line break, and no whitespace at
+    /// its ends.
+    pub headers: Vec<(String, String)>,
+    /// The unchanged text or bytes, or a JSON array of the entries of a map or stream body.
+    pub payload: Bytes,
+}
+
+/// Encodes everything but the destination and the delivery count of `message`.
+#[must_use]
+pub fn encode(message: &Message) -> Record {
+    let mut writer = HeaderWriter::default();
+    for (name, value) in message.properties().iter() {
+        writer.write(name, format_value(value));
+    }
+    writer.write_jms_headers(message.headers());
+    let (body_type, payload) = encode_body(message.body());
+    writer.write_text(BODY_TYPE, body_type);
+    Record { headers: writer.finish(), payload }
+}
+
+/// Decodes a message. This cannot fail, because whatever is malformed remains a string or bytes.
+///
+/// A message of another client has no id and the timestamp 0, so the provider should set both. Its body is text if its
+/// content type is `text/*`, JSON or XML, and bytes otherwise.
+#[must_use]
+pub fn decode<'a>(
+    destination: Destination,
+    headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
+    payload: Bytes,
+) -> Message {
+    let headers = Vec::from_iter(headers);
+    let find = |wanted: &str| {
+        let (_, value) = *headers.iter().rfind(|(name, _)| *name == wanted)?;
+        str::from_utf8(value).ok()
+    };
+    let types: HashMap<_, _> =
+        find(HEADER_TYPES).unwrap_or_default().split(',').filter_map(|entry| entry.split_once('=')).collect();
+
+    let mut jms_headers = Headers { destination: Some(destination), ..Headers::default() };
+    let mut properties = Properties::default();
+    for &(name, bytes) in &headers {
+        if name == BODY_TYPE || name == HEADER_TYPES {
+            continue;
+        }
+        let (name, value) = match (str::from_utf8(bytes), types.get(name)) {
+            (Err(_), _) => (Cow::Borrowed(name), Value::Bytes(Bytes::copy_from_slice(bytes))),
+            (Ok(text), None) => (Cow::Borrowed(name), Value::from(text)),
+            (Ok(text), Some(type_name)) => (
+                percent_decode_str(name).decode_utf8_lossy(),
+                parse_value(type_name, text).unwrap_or_else(|| Value::from(text)),
+            ),
+        };
+        if set_jms_header(&mut jms_headers, &name, &value).is_none() {
+            properties.set_unchecked(&*name, value);
+        }
+    }
+    for (synonym, name) in SYNONYMS {
+        if properties.get(name).is_none()
+            && let Some(value) = properties.get(synonym).cloned()
+        {
+            properties.set_unchecked(name, value);
+        }
+    }
+
+    let media = properties.get(Properties::CONTENT_TYPE).and_then(Value::as_str).unwrap_or_default();
+    let is_text = media.starts_with("text/") || media.contains("json") || media.contains("xml");
+    let body_type = find(BODY_TYPE).unwrap_or(if is_text { "text" } else { "bytes" });
+    let mut message = Message::new(decode_body(body_type, &payload).unwrap_or_else(|| Body::bytes(payload)));
+    *message.headers_mut() = jms_headers;
+    *message.properties_mut_unchecked() = properties;
+    message
+}
+
+#[derive(Default)]
+struct HeaderWriter {
+    headers: Vec<(String, String)>,
+    types: Vec<String>,
+}
+
+impl HeaderWriter {
+    fn write(&mut self, name: &str, (type_name, text): (&str, String)) {
+        let escaped = Cow::from(percent_encode(name.as_bytes(), ESCAPED_IN_NAMES));
+        if type_name != "string" || escaped != name {
+            self.types.push(format!("{escaped}={type_name}"));
+        }
+        self.headers.push((escaped.into_owned(), text));
+    }
+
+    fn write_text(&mut self, name: &str, text: impl Into<String>) {
+        self.write(name, format_text(text.into()));
+    }
+
+    fn write_jms_headers(&mut self, headers: &Headers) {
+        self.write_text(TIMESTAMP, headers.timestamp.0.to_string());
+        for (name, text) in [
+            (MESSAGE_ID, headers.message_id.as_ref().map(ToString::to_string)),
+            (PRESERVED_ID, headers.preserved_id.as_deref().map(str::to_owned)),
+            (CORRELATION_ID, headers.correlation_id.as_deref().map(str::to_owned)),
+            (MESSAGE_TYPE, headers.message_type.as_deref().map(str::to_owned)),
+            (REPLY_TO, headers.reply_to.as_ref().map(ToString::to_string)),
+            (EXPIRATION, headers.expiration.map(|time| time.0.to_string())),
+        ] {
+            if let Some(text) = text {
+                self.write_text(name, text);
+            }
+        }
+        if headers.priority != Priority::default() {
+            self.write_text(PRIORITY, headers.priority.level().to_string());
+        }
+        if !headers.is_persistent() {
+            self.write_text(DELIVERY_MODE, NON_PERSISTENT);
+        }
+    }
+
+    fn finish(mut self) -> Vec<(String, String)> {
+        if !self.types.is_empty() {
+            self.headers.push((HEADER_TYPES.to_owned(), self.types.join(",")));
+        }
+        self.headers
+    }
+}
+
+/// Returns `None` if `name` is not a JMS header, or if `value` is not valid for it.
+fn set_jms_header(headers: &mut Headers, name: &str, value: &Value) -> Option<()> {
+    let Value::String(text) = value else { return None };
+    match name {
+        MESSAGE_ID => headers.message_id = Some(text.parse().ok()?),
+        PRESERVED_ID => headers.preserved_id = Some(text.clone()),
+        CORRELATION_ID => headers.correlation_id = Some(text.clone()),
+        MESSAGE_TYPE => headers.message_type = Some(text.clone()),
+        REPLY_TO => headers.reply_to = Some(text.parse().ok()?),
+        TIMESTAMP => headers.timestamp = Timestamp(text.parse().ok()?),
+        EXPIRATION => headers.expiration = Some(Timestamp(text.parse().ok()?)),
+        PRIORITY => headers.priority = Priority::new(text.parse().ok()?).ok()?,
+        DELIVERY_MODE if &**text == NON_PERSISTENT => headers.delivery_mode = DeliveryMode::NonPersistent,
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Returns the name of the value's type, and its text.
+fn format_value(value: &Value) -> (&'static str, String) {
+    match value {
+        Value::Null => ("null", String::new()),
+        Value::Boolean(value) => ("boolean", value.to_string()),
+        Value::Byte(value) => ("byte", value.to_string()),
+        Value::Short(value) => ("short", value.to_string()),
+        Value::Char(value) => ("char", value.to_string()),
+        Value::Int(value) => ("int", value.to_string()),
+        Value::Long(value) => ("long", value.to_string()),
+        Value::Float(value) => ("float", format!("{value:?}")),
+        Value::Double(value) => ("double", format!("{value:?}")),
+        Value::String(text) => format_text(String::from(&**text)),
+        Value::Bytes(bytes) => ("bytes", percent_encode(bytes, ESCAPED_IN_VALUES).to_string()),
+    }
+}
+
+fn format_text(text: String) -> (&'static str, String) {
+    if text.contains(['\r', '\n']) || text.trim().len() != text.len() {
+        ("escaped", percent_encode(text.as_bytes(), ESCAPED_IN_VALUES).to_string())
+    } else {
+        ("string", text)
+    }
+}
+
+fn parse_value(type_name: &str, text: &str) -> Option<Value> {
+    Some(match type_name {
+        "null" => Value::Null,
+        "boolean" => Value::Boolean(text.parse().ok()?),
+        "byte" => Value::Byte(text.parse().ok()?),
+        "short" => Value::Short(text.parse().ok()?),
+        "char" => Value::Char(text.parse().ok()?),
+        "int" => Value::Int(text.parse().ok()?),
+        "long" => Value::Long(text.parse().ok()?),
+        "float" => Value::Float(text.parse().ok()?),
+        "double" => Value::Double(text.parse().ok()?),
+        "string" => Value::String(text.into()),
+        "escaped" => Value::String(percent_decode_str(text).decode_utf8().ok()?.into()),
+        "bytes" => Value::Bytes(percent_decode_str(text).collect()),
+        _ => return None,
+    })
+}
+
+/// Returns the name of the body's type, and the payload.
+fn encode_body(body: &Body) -> (&'static str, Bytes) {
+    match body {
+        Body::Empty => ("empty", Bytes::new()),
+        Body::Text(None) => ("null-text", Bytes::new()),
+        Body::Text(Some(text)) => ("text", Bytes::copy_from_slice(text.as_bytes())),
+        Body::Bytes(body) => ("bytes", body.as_bytes().clone()),
+        Body::Object(body) => ("object", body.as_bytes().clone()),
+        Body::Map(map) => {
+            let entries = Vec::from_iter(map.iter().map(|(name, value)| (name, format_value(value))));
+            ("map", serde_json::json!(entries).to_string().into())
+        }
+        Body::Stream(stream) => {
+            let items = Vec::from_iter(stream.iter().map(format_value));
+            ("stream", serde_json::json!(items).to_string().into())
+        }
+    }
+}
+
+/// Returns `None` for a bytes body or for malformed content.
+fn decode_body(body_type: &str, payload: &Bytes) -> Option<Body> {
+    Some(match body_type {
+        "empty" if payload.is_empty() => Body::Empty,
+        "null-text" if payload.is_empty() => Body::Text(None),
+        "text" => Body::Text(Some(str::from_utf8(payload).ok()?.into())),
+        "object" => Body::Object(ObjectBody::new(payload.clone())),
+        "map" => {
+            let entries: Vec<(String, (String, String))> = serde_json::from_slice(payload).ok()?;
+            let mut map = MapBody::new();
+            for (name, (type_name, text)) in entries {
+                map.set_unchecked(name, parse_value(&type_name, &text)?);
+            }
+            Body::Map(map)
+        }
+        "stream" => {
+            let items: Vec<(String, String)> = serde_json::from_slice(payload).ok()?;
+            let mut stream = StreamBody::new();
+            for (type_name, text) in items {
+                stream.push(parse_value(&type_name, &text)?);
+            }
+            Body::Stream(stream)
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue() -> Destination {
+        Destination::queue("q").unwrap()
+    }
+
+    #[test]
+    fn names_and_values_that_a_header_cannot_hold_are_escaped() {
+        let mut message = Message::text("m");
+        message.headers_mut().destination = Some(queue());
+        message.headers_mut().correlation_id = Some("a\r\nb: c".into());
+        for (name, value) in [
+            ("größe: a=b,%41", Value::from("100%25")),
+            ("padded", Value::from(" x\u{a0}")),
+            ("binary", Value::from(vec![0_u8, 10, 255])),
+        ] {
+            message.properties_mut_unchecked().set_unchecked(name, value);
+        }
+        let Record { headers, payload } = encode(&message);
+        for (name, value) in &headers {
+            assert!(name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':'), "{name}");
+            assert!(!value.contains(['\r', '\n']) && value.trim() == value, "{value}");
+        }
+        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+        assert_eq!(decode(queue(), headers, payload), message);
+    }
+
+    #[test]
+    fn malformed_parts_remain_strings_and_bytes() {
+        for body_type in ["empty", "null-text", "text", "map", "stream", "unknown"] {
+            let headers = [(BODY_TYPE, body_type), (HEADER_TYPES, "n=int,,"), ("n", "x"), (PRIORITY, "x")];
+            let headers = headers.map(|(name, value)| (name, value.as_bytes()));
+            let message = decode(queue(), headers, Bytes::from_static(b"\xff"));
+            assert_eq!(message.body(), &Body::bytes(vec![255]), "{body_type}");
+            for name in ["n", PRIORITY] {
+                assert_eq!(message.properties().get(name), Some(&Value::from("x")));
+            }
+        }
+    }
+}
