@@ -64,6 +64,14 @@ async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continue
     assert_eq!(app.take_one::<Proto<u32>>("out").await, Proto(250));
 }
 
+#[corriere::test]
+async fn empty_message_of_another_type_is_not_an_absent_payload(app: TestApp) {
+    let listener = ListenerDef::new("optional", async |_: Option<Proto<Order>>| {}).queue("in");
+    let app = app.listeners(listener.clone()).start().await;
+    app.send("in", &Proto(0_u32)).await;
+    app.settled(listener).await.dead_lettered().times(1);
+}
+
 #[derive(Serialize, Deserialize)]
 struct Refund(u32);
 

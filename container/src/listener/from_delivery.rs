@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use corriere_core::{Body, Delivery, Headers, Message, Properties, Session};
-use corriere_templates::JmsTemplate;
+use corriere_templates::{ConversionError, JmsTemplate};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
@@ -173,6 +173,10 @@ pub(super) fn decode<T: DeserializeOwned>(
 ) -> Result<T, ListenerError> {
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {
+        // A message of another type is not an absent payload, even if its body is empty.
+        if matches!(error, ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }) {
+            return Err(ListenerError::dead_letter(error));
+        }
         // The converter cannot decode an empty body, but `Option<T>` and `()` can represent it.
         let unit: UnitDeserializer<UnitError> = ().into_deserializer();
         let absent = is_absent(message.body()).then(|| T::deserialize(unit).ok()).flatten();

@@ -9,7 +9,9 @@ impl Planner<'_> {
     /// Returns the send middleware. Headers are copied first, so that the application's middleware can check them.
     pub(super) fn send_chain(&self) -> SendChain {
         let mut layers = Vec::new();
-        if let Some(names) = &self.configuration.application.propagate_headers {
+        if let Some(names) = &self.configuration.application.propagate_headers
+            && !names.value.is_empty()
+        {
             layers.push(SendLayer::new(PropagateHeaders::new(&names.value)));
         }
         for provided in self.inputs.beans {
