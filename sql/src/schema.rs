@@ -10,7 +10,7 @@ use crate::error::SqlError;
 pub(crate) struct Schema {
     pub(crate) component: &'static str,
     /// The statements of each version, in the syntax of [`Dialect::sql`]. They must be idempotent, because
-    /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX`, `upgrade` ignores the
+    /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the
     /// duplicate-name error.
     ///
     /// A released version never changes. Append another one, also if only the encoding of a column changes.
@@ -61,9 +61,10 @@ impl Schema {
         for (version, statements) in (1_i64..).zip(self.versions).skip(found) {
             for statement in *statements {
                 match connection.execute(dialect.sql(statement)).await {
-                    // MySQL has no `CREATE INDEX IF NOT EXISTS`.
+                    // MySQL has no `IF NOT EXISTS` for these.
                     Err(sqlx::Error::Database(error))
-                        if error.message().starts_with("Duplicate key name") => {}
+                        if error.message().starts_with("Duplicate key name")
+                            || error.message().starts_with("Duplicate column name") => {}
                     result => _ = result?,
                 }
             }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere::core::Timestamp;
+use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 use corriere_tests::application_helpers::application_builder;
@@ -67,6 +68,8 @@ async fn failed_run_is_dead_lettered_and_can_be_retried_after_later_runs() {
         let app = start(config).await;
         app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
         assert!(runs_after(&app, HOUR).await.is_empty());
+        let status = || app.application().health().liveness().components["jobs.report_hour"].status;
+        wait_until("the job is degraded", || status() == HealthStatus::Degraded).await;
         assert_eq!(runs_after(&app, HOUR).await, [2]);
         app.send_message(QUEUE, &app.dead_letters(QUEUE).await[0]).await;
         assert_eq!(runs_after(&app, 0).await, [1]);

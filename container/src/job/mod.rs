@@ -61,6 +61,8 @@ pub(crate) struct JobStatus {
     pub(crate) last_run: Option<Timestamp>,
     /// The first occurrence that has not been claimed.
     pub(crate) next_run: Option<Timestamp>,
+    /// Whether a run has failed, and no successful run has covered its occurrence since.
+    pub(crate) is_failing: bool,
     /// The reason why occurrences cannot be claimed.
     pub(crate) problem: Option<String>,
 }
@@ -136,6 +138,7 @@ impl Job {
         let progress = self.store.load(self.clock.now()).await?;
         let mut status = self.status.lock();
         status.last_run = (progress.completed.0 > 0).then_some(progress.completed);
+        status.is_failing = progress.failed > progress.completed;
         status.next_run = self.settings.recurrence.after(progress.claimed);
         Ok(progress)
     }
@@ -152,6 +155,9 @@ impl fmt::Display for JobStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(problem) = &self.problem {
             write!(f, "cannot schedule the job: {problem}; ")?;
+        }
+        if self.is_failing {
+            f.write_str("the latest attempt failed; ")?;
         }
         write!(f, "last run: {}, next run: {}", describe(self.last_run), describe(self.next_run))
     }

@@ -89,7 +89,7 @@ impl Job {
                     Err(_) if is_exclusive => match in_time(store.lease(&holder)).await {
                         Ok(true) => {}
                         Ok(false) => {
-                            tracing::warn!(job, "the run has lost its lease (`outbox_lease`) to another run")
+                            tracing::warn!(job, "the run has lost its lease (`outbox_lease`) to another run");
                         }
                         Err(error) => tracing::warn!(job, %error, "cannot renew the lease of the run"),
                     },

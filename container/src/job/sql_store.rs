@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::client::set_send_headers;
-use corriere_core::{ConnectionId, Destination, MessageId, SendOptions, Timestamp};
+use corriere_core::{Destination, MessageId, SendOptions, Timestamp};
 use corriere_sql::{JobRow, Outbox};
 
 use super::occurrence::message_for;
@@ -32,7 +32,8 @@ impl JobStore for SqlStore {
 
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()> {
         let mut message = message_for(occurrence);
-        let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+        // The id becomes the inbox key, so an occurrence takes effect once even if clocks disagree by hours.
+        let id = MessageId { producer: "ID:job".into(), sequence: occurrence.0 };
         set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
         Ok(self.row.claim(previous, occurrence, message).await?)
     }

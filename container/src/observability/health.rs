@@ -211,7 +211,11 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
         checks.insert(format!("listeners.{}", container.listener().id), health);
         if let Some(job) = &container.settings().job {
             let job = job.status();
-            let status = if job.problem.is_some() { HealthStatus::Degraded } else { HealthStatus::Up };
+            let status = if job.problem.is_some() || job.is_failing {
+                HealthStatus::Degraded
+            } else {
+                HealthStatus::Up
+            };
             checks.insert(
                 format!("jobs.{}", container.listener().id),
                 ComponentHealth::new(status, job.to_string()),

@@ -6,13 +6,14 @@ use async_trait::async_trait;
 use corriere_core::Message;
 use corriere_core::client::DelayStore;
 use corriere_core::provider::ProviderError;
+use sqlx::{Any, Transaction};
 use tokio::time::timeout;
 
 use super::begin::BeginWrite;
 use super::relay::{RESPONSE_TIMEOUT, Relay};
 use super::send::{NewRow, new_row};
 use super::{delay, keys};
-use crate::dialect::column;
+use crate::dialect::{Dialect, column};
 
 #[async_trait]
 impl DelayStore for Relay {
@@ -23,25 +24,42 @@ impl DelayStore for Relay {
     async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError> {
         let Some(first) = messages.first() else { return Ok(()) };
         let (message_id, destination) = (first.original_id().unwrap_or_default(), keys::destination(first));
-        let result = timeout(RESPONSE_TIMEOUT, self.insert_delayed(messages)).await;
-        let Err(error) = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into()))) else {
-            return Ok(());
+        let reason = |error: sqlx::Error| {
+            format!("the outbox in `{}` cannot hold the delayed message: {error}", self.source)
         };
-        let reason = format!("the outbox in `{}` cannot hold the delayed message: {error}", self.source);
-        match error {
-            sqlx::Error::Encode(_) | sqlx::Error::InvalidArgument(_) => Err(ProviderError::Store { reason }),
+        let transaction = match in_time(self.writers.begin_write()).await {
+            Ok(transaction) => transaction,
+            // The sender itself may hold SQLite's write lock, which no retry would change.
+            Err(error @ sqlx::Error::Database(_)) if self.tables.dialect == Dialect::Sqlite => {
+                return Err(ProviderError::Store { reason: reason(error) });
+            }
             // An outage is back pressure, and only this kind remains so when it surfaces at a commit.
-            _ => Err(ProviderError::ResourceExhausted { message_id, destination, reason }),
-        }
+            Err(error) => {
+                return Err(ProviderError::ResourceExhausted {
+                    message_id,
+                    destination,
+                    reason: reason(error),
+                });
+            }
+        };
+        let stored = in_time(self.insert_delayed(transaction, messages)).await;
+        stored.map_err(|error| ProviderError::Store { reason: reason(error) })
     }
 }
 
+async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {
+    timeout(RESPONSE_TIMEOUT, request).await.map_err(|elapsed| sqlx::Error::Io(elapsed.into()))?
+}
+
 impl Relay {
-    async fn insert_delayed(&self, messages: Vec<Arc<Message>>) -> sqlx::Result<()> {
+    async fn insert_delayed(
+        &self,
+        mut transaction: Transaction<'static, Any>,
+        messages: Vec<Arc<Message>>,
+    ) -> sqlx::Result<()> {
         let insert = "INSERT INTO corriere_outbox (created_at, due_at, message_key, destination, message_group, message) \
                       VALUES ({now}, ?, ?, ?, ?, ?)";
         let now = self.tables.clock.now();
-        let mut transaction = self.writers.begin_write().await?;
         for message in messages {
             let due = delay::due_time(&message, now).unwrap_or(now);
             let NewRow { key, destination, group, encoded } = new_row(Arc::unwrap_or_clone(message), None)?;

@@ -1,8 +1,10 @@
 //! Writes messages to the outbox in the caller's transaction.
 
+use std::sync::LazyLock;
+
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
-use corriere_core::{Message, MessageError, MessageId, Schedule, Value};
+use corriere_core::{ConnectionId, Message, MessageError, MessageId, Schedule, Value};
 use corriere_store::encode_message;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
@@ -15,9 +17,9 @@ use super::keys::{self, MESSAGE_KEY};
 /// message gets when it is published.
 const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 
-/// A handler's message with a destination and a property of this name is not stored. It deletes the row whose key is in
-/// the property.
-pub(super) const WITHDRAWAL: &str = "corriereWithdrawal";
+/// A handler's message with a property of this name is not stored, but deletes the row whose key is the value. The name
+/// never leaves the process, so a forwarded message cannot have it.
+pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
 
 /// Sends messages as part of a database transaction.
 ///
@@ -121,7 +123,7 @@ pub(crate) async fn insert<DB: Driver>(
     message: Message,
     sender: Option<&str>,
 ) -> sqlx::Result<()> {
-    if let Some(key) = withdrawn_key(&message) {
+    if let Some(key) = message.properties().get(&WITHDRAWAL).and_then(Value::as_str) {
         let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
         return DB::execute(connection, delete, &[key], None).await.map(drop);
     }
@@ -129,13 +131,6 @@ pub(crate) async fn insert<DB: Driver>(
     let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
                      VALUES ({now}, ?, ?, ?, ?)";
     DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
-}
-
-fn withdrawn_key(message: &Message) -> Option<&str> {
-    if message.headers().destination.as_ref()?.name() != WITHDRAWAL {
-        return None;
-    }
-    message.properties().get(WITHDRAWAL)?.as_str()
 }
 
 /// The columns that a message determines.

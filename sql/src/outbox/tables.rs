@@ -14,25 +14,30 @@ use crate::schema::Schema;
 
 pub(super) const SCHEMA: Schema = Schema {
     component: "outbox",
-    versions: &[&[
-        // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
-        "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
+    versions: &[
+        &[
+            "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
          message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
          attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
-         due_at BIGINT NOT NULL DEFAULT 0, message {blob} NOT NULL)",
-        "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
-        "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
-        "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
-        "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
+         message {blob} NOT NULL)",
+            "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
+            "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
+            "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL)",
-        "DELETE FROM corriere_outbox_lease",
-        "INSERT INTO corriere_outbox_lease VALUES (1, '', 0)",
-        "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
+            "DELETE FROM corriere_outbox_lease",
+            "INSERT INTO corriere_outbox_lease VALUES (1, '', 0)",
+            "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
-        "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
-        "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
+            "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+        ],
+        &[
+            // `due_at` is 0 unless the outbox delays the message. It is a time of the application's clock.
+            "ALTER TABLE corriere_outbox ADD COLUMN due_at BIGINT NOT NULL DEFAULT 0",
+            "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
+            "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
          completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
-    ]],
+        ],
+    ],
 };
 
 const MAX_BATCH_ROWS: usize = 1_000;
@@ -121,24 +126,27 @@ impl Tables {
             return Ok(None);
         }
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
-        let select = format!(
-            "SELECT id, message_group, {{now}} - created_at, message, due_at {DUE_ROWS} {} \
-             ORDER BY due_at, id LIMIT {limit}",
-            "AND destination <> ? ".repeat(skipped.len())
-        );
-        let select = sqlx::query(self.dialect.sql(&select)).bind(self.now());
-        let select = skipped.into_iter().fold(select, Query::bind);
-        let mut rows = select.fetch(&mut *connection);
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_BATCH_BYTES
-            && let Some(row) = rows.try_next().await?
-        {
-            // Key columns are binary in MySQL and text in the other databases.
-            let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
-            let message: Vec<u8> = row.try_get(3)?;
-            bytes += message.len();
-            let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(4)? > 0);
-            batch.push(OutboxRow { id: row.try_get(0)?, group, age, was_delayed, message });
+        // Each kind of row has its own limit, so that a backlog of one cannot starve the other.
+        for kind in ["due_at > 0", "due_at = 0"] {
+            let select = format!(
+                "SELECT id, message_group, {{now}} - created_at, message, due_at {DUE_ROWS} AND {kind} {} \
+                 ORDER BY due_at, id LIMIT {limit}",
+                "AND destination <> ? ".repeat(skipped.len())
+            );
+            let select = sqlx::query(self.dialect.sql(&select)).bind(self.now());
+            let select = skipped.iter().cloned().fold(select, Query::bind);
+            let mut rows = select.fetch(&mut *connection);
+            while bytes < MAX_BATCH_BYTES
+                && let Some(row) = rows.try_next().await?
+            {
+                // Key columns are binary in MySQL and text in the other databases.
+                let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
+                let message: Vec<u8> = row.try_get(3)?;
+                bytes += message.len();
+                let (age, was_delayed) = (duration(row.try_get(2)?), row.try_get::<i64, _>(4)? > 0);
+                batch.push(OutboxRow { id: row.try_get(0)?, group, age, was_delayed, message });
+            }
         }
         self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
         Ok(Some(batch))

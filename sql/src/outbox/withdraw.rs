@@ -57,16 +57,17 @@ impl Relay {
         destination: &Destination,
         id: &str,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
-        let (key, destination) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
+        let (key, name) = (keys::bounded(id.to_owned()), keys::bounded(destination.to_string()));
         let mut is_deleted = false;
         // Usually the row is gone. Reading first then takes no lock, which the caller's own transaction might hold.
-        for (row, message) in self.tables.find(&key, &destination).await? {
+        for (row, message) in self.tables.find(&key, &name).await? {
             if decode_message(&message.into()).is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_)))) {
                 if let Some(session) = self.session_with_write_lock() {
                     let mut withdrawal = Message::new(Body::Empty);
-                    withdrawal.set_property(WITHDRAWAL, key.as_str())?;
-                    let queue = Destination::queue(WITHDRAWAL)?;
-                    session.send(&queue, &withdrawal, &SendOptions::default()).await?;
+                    withdrawal
+                        .properties_mut_unchecked()
+                        .set_unchecked(WITHDRAWAL.as_str(), key.as_str().into());
+                    session.send(destination, &withdrawal, &SendOptions::default()).await?;
                     return Ok(true);
                 }
                 is_deleted |= self.tables.delete(row).await?;

@@ -8,7 +8,6 @@ use corriere_core::provider::{Capabilities, Capability, ProviderConnection, Prov
 use corriere_tests::broker_helpers::TestBroker;
 use corriere_tests::client_helpers::{queue, schedule};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
-use sqlx::Executor;
 
 use crate::outbox::support::Fixture;
 
@@ -92,7 +91,7 @@ pub(crate) async fn outbox_delays_and_cancels_for_a_broker_without_a_scheduler(u
 async fn commit_that_cannot_store_its_delayed_message_rolls_back_as_back_pressure() {
     let (broker, directory) = (TestBroker::start(), tempfile::tempdir().unwrap());
     let fixture = start(&broker, &format!("sqlite:{}/delays.db", directory.path().display())).await;
-    fixture.pool.execute("DROP TABLE corriere_outbox").await.unwrap();
+    fixture.app.bean::<Bean<Outbox>>("db").unwrap().stop().await;
     let connection = fixture.template.connection_factory().create_connection().await.unwrap();
     let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
     schedule(&session, &queue("later"), "reminder", &Schedule::after(secs(60))).await;

@@ -52,14 +52,14 @@ impl Planner<'_> {
         let zone = match &table.zone {
             Some(name) => time_zone(&name.value)
                 .inspect_err(|error| {
-                    self.reject(name, &format!("a time zone such as \"Europe/Rome\" ({error})"))
+                    self.reject(name, &format!("a time zone such as \"Europe/Rome\" ({error})"));
                 })
                 .ok()?,
             None => jiff::tz::TimeZone::UTC,
         };
         Recurrence::cron(&cron.value, zone, self.inputs.clock.now())
             .inspect_err(|error| {
-                self.reject(cron, &format!("a cron expression such as \"0 3 * * *\" ({error})"))
+                self.reject(cron, &format!("a cron expression such as \"0 3 * * *\" ({error})"));
             })
             .ok()
     }
