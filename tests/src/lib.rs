@@ -18,6 +18,7 @@ pub mod java;
 pub mod log_capture;
 pub mod model;
 pub mod network_namespace;
+pub mod nats;
 pub mod process;
 pub mod rabbitmq;
 pub mod random;

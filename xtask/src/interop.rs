@@ -93,6 +93,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     deny::run(workspace)?;
     book::run(workspace)?;
     install_missing(shell, |_| true)?;
+    install_nats(workspace)?;
     install_node_packages(shell)?;
     build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
@@ -168,6 +169,17 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
         install.run()?;
     }
     Ok(())
+}
+
+/// Unpacks the NATS server into the target directory, unless it is there or `CORRIERE_NATS` names another.
+pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
+    let (shell, program) = (&workspace.shell, workspace.metadata.target_directory.join("nats/nats-server"));
+    if program.exists() || shell.var_os("CORRIERE_NATS").is_some() {
+        return Ok(());
+    }
+    cmd!(shell, "sh benches/peers/install-nats.sh {program}")
+        .run()
+        .context("cannot install NATS; set CORRIERE_NATS to a `nats-server` of version 2.12 or later")
 }
 
 fn install_node_packages(shell: &Shell) -> Result<()> {

@@ -89,11 +89,11 @@ impl Server {
     /// Starts `count` NATS servers whose streams fsync each message before they confirm it. Each server is named
     /// `node` followed by its index.
     pub(super) fn start_nats(count: usize, directory: &Path) -> Result<Vec<Self>> {
-        let program = built("peers/bin/nats-server")?;
+        let program = built("../nats/nats-server")?;
         if !program.exists() {
             run(Command::new("sh").arg(Path::new(PEERS).join("install-nats.sh")).arg(&program))
                 .with_context(|| {
-                    format!("cannot install NATS; copy version 2.10 or later to {}", program.display())
+                    format!("cannot install NATS; copy version 2.12 or later to {}", program.display())
                 })?;
         }
         let ports: Vec<_> = (0..count).map(|_| free_port()).collect();

@@ -157,8 +157,8 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
-    /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere treat the
-    /// id as an ordinary property.
+    /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere and NATS treat
+    /// the id as an ordinary property.
     pub fn duplicate_id(self, id: impl Into<Arc<str>>) -> Self {
         self.property(DUPLICATE_ID, Value::String(id.into()))
     }

@@ -1,0 +1,101 @@
+//! Matches replies to requests.
+//!
+//! The requests of `async-nats` cannot be sent now and awaited later, and they time out instead of failing when the
+//! server denies them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::response::Response;
+use async_nats::{Message, StatusCode, Subject, Subscriber};
+use bytes::Bytes;
+use corriere_core::provider::ProviderError;
+use futures_util::StreamExt;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use crate::error::{Failure, rejected};
+
+/// The time after which a request counts as lost. NATS drops requests silently when a server fails.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The unanswered requests, by the number that ends their reply subject.
+#[derive(Clone, Default)]
+pub(super) struct Replies(Arc<Mutex<HashMap<u64, Request>>>);
+
+struct Request {
+    subject: Subject,
+    sender: oneshot::Sender<Result<Bytes, Failure>>,
+}
+
+impl Replies {
+    pub(super) fn register(&self, number: u64, subject: Subject) -> Reply {
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock().insert(number, Request { subject, sender });
+        Reply { replies: self.clone(), number, receiver, sent_at: Instant::now() }
+    }
+
+    pub(super) async fn dispatch(self, mut inbox: Subscriber) {
+        while let Some(reply) = inbox.next().await {
+            let Some(number) = request_number(&reply) else { continue };
+            let Some(request) = self.0.lock().remove(&number) else { continue };
+            _ = request.sender.send(match reply.status {
+                Some(StatusCode::NO_RESPONDERS) => Err(Failure::NoResponders),
+                _ => Ok(reply.payload),
+            });
+        }
+    }
+
+    /// Fails the requests to a subject that the user may not publish to.
+    pub(super) fn deny(&self, subject: &str) {
+        for (_, request) in self.0.lock().extract_if(|_, request| request.subject.as_str() == subject) {
+            let reason = format!("the NATS user may not publish to `{subject}`");
+            _ = request.sender.send(Err(ProviderError::Security { reason }.into()));
+        }
+    }
+}
+
+/// Returns the number that ends the subject of a reply.
+pub(crate) fn request_number(reply: &Message) -> Option<u64> {
+    reply.subject.rsplit_once('.')?.1.parse().ok()
+}
+
+/// The reply to a request that has been sent.
+pub(crate) struct Reply {
+    replies: Replies,
+    number: u64,
+    receiver: oneshot::Receiver<Result<Bytes, Failure>>,
+    pub(crate) sent_at: Instant,
+}
+
+impl Reply {
+    pub(crate) async fn wait(mut self) -> Result<Bytes, Failure> {
+        match timeout_at(self.sent_at + REPLY_TIMEOUT, &mut self.receiver).await {
+            Ok(Ok(result)) => result,
+            _ => Err(Failure::TimedOut),
+        }
+    }
+
+    /// Waits for a response of JetStream.
+    pub(crate) async fn parse<T: DeserializeOwned>(self) -> Result<T, Failure> {
+        match serde_json::from_slice::<Response<T>>(&self.wait().await?) {
+            Ok(Response::Ok(value)) => Ok(value),
+            Ok(Response::Err { error }) => Err(Failure::JetStream(error)),
+            Err(error) => Err(rejected(format!("the reply is not a response of JetStream: {error}")).into()),
+        }
+    }
+
+    /// Returns the failure, if the request has already failed.
+    pub(crate) fn failure(mut self) -> Option<Failure> {
+        self.receiver.try_recv().ok()?.err()
+    }
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        self.replies.0.lock().remove(&self.number);
+    }
+}

@@ -1,0 +1,137 @@
+//! Parses broker URLs.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_nats::ServerAddr;
+use corriere_core::provider::ProviderError;
+use corriere_core::user_info::redact_user_info;
+use corriere_provider_kit::split_options;
+
+use crate::names::Subjects;
+
+pub(crate) const SCHEME: &str = "nats";
+pub(crate) const TLS_SCHEME: &str = "nats+ssl";
+
+/// The servers of a cluster, and the `nats.*` options.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint {
+    /// The URL without its options.
+    url: String,
+    pub(crate) servers: Vec<ServerAddr>,
+    pub(crate) uses_tls: bool,
+    pub(crate) subjects: Subjects,
+    /// The file with the user's JWT and key.
+    pub(crate) credentials: Option<PathBuf>,
+    /// Whether a missing stream is created.
+    pub(crate) creates_streams: bool,
+    /// The number of replicas of a new stream. `None` selects three in a cluster.
+    pub(crate) replicas: Option<usize>,
+    /// The time after which a new consumer redelivers the messages of a process that has crashed.
+    pub(crate) ack_wait: Duration,
+}
+
+impl Endpoint {
+    /// Parses the part of a URL after `scheme`, such as `//a:4222,b:4222?nats.replicas=5`.
+    pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
+        let (hosts, options) = split_options(address);
+        let hosts = hosts.trim_matches('/');
+        let url = format!("{scheme}://{hosts}");
+        let Some(servers) = hosts.split(',').map(parse_server).collect::<Option<Vec<_>>>() else {
+            return Err(ProviderError::Address {
+                url: redact_user_info(&url).unwrap_or(url),
+                expected: "nats[+ssl]://HOST[:PORT][,HOST[:PORT]...]",
+            });
+        };
+        let mut endpoint = Self {
+            url,
+            servers,
+            uses_tls: scheme == TLS_SCHEME,
+            subjects: Subjects::default(),
+            credentials: None,
+            creates_streams: true,
+            replicas: None,
+            ack_wait: Duration::from_secs(30),
+        };
+        for (name, value) in options {
+            if let Err(expected) = endpoint.set_option(&name, &value) {
+                // The value of an unknown option may be a secret.
+                return Err(ProviderError::Address { url: format!("{}?{name}=...", endpoint.url), expected });
+            }
+        }
+        Ok(endpoint)
+    }
+
+    /// Applies an option, or returns the expected form.
+    fn set_option(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
+        match name {
+            "nats.ackWait" => {
+                let Ok(millis @ 1_000..=86_400_000) = value.parse::<u64>() else {
+                    return Err("nats.ackWait=MILLISECONDS (1000 to 86400000)");
+                };
+                self.ack_wait = Duration::from_millis(millis);
+            }
+            "nats.createStreams" => {
+                self.creates_streams = value.parse().map_err(|_| "nats.createStreams=true|false")?;
+            }
+            "nats.credentials" => self.credentials = Some(value.into()),
+            "nats.replicas" => {
+                let Ok(replicas @ 1..=5) = value.parse::<usize>() else {
+                    return Err("nats.replicas=COUNT (1 to 5)");
+                };
+                self.replicas = Some(replicas);
+            }
+            "nats.topicPrefix" => {
+                self.subjects = Subjects::with_topic_prefix(value).ok_or("nats.topicPrefix=[SUBJECT.]")?;
+            }
+            _ => {
+                return Err(
+                    "nats.ackWait, nats.createStreams, nats.credentials, nats.replicas or nats.topicPrefix",
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn unreachable(&self, reason: impl Display) -> ProviderError {
+        ProviderError::Unreachable { url: self.url.clone(), reason: reason.to_string() }
+    }
+}
+
+fn parse_server(text: &str) -> Option<ServerAddr> {
+    // Other NATS clients repeat the scheme for each server.
+    let host = text.strip_prefix("nats://").unwrap_or(text);
+    if host.is_empty() || host.contains(['@', '/', '#']) {
+        return None;
+    }
+    host.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_lists_servers_with_a_default_port() {
+        let endpoint = Endpoint::parse(SCHEME, "//a,[::1]:7,nats://c:8/").unwrap();
+        let servers = Vec::from_iter(endpoint.servers.iter().map(|server| (server.host(), server.port())));
+        assert_eq!(servers, [("a", 4222), ("::1", 7), ("c", 8)]);
+    }
+
+    #[test]
+    fn invalid_url_is_rejected_without_revealing_credentials() {
+        for (address, expected) in [
+            ("", "HOST"),
+            ("a:port", "HOST"),
+            ("user:secret@a", "HOST"),
+            ("a?nats.token=secret", "nats.credentials"),
+            ("a?nats.replicas=0", "1 to 5"),
+            ("a?nats.ackWait=30s", "MILLISECONDS"),
+            ("a?nats.topicPrefix=x", "SUBJECT."),
+        ] {
+            let error = Endpoint::parse(SCHEME, address).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The NATS JetStream provider for Corriere. It handles `nats:` and `nats+ssl:` URLs.
+//!
+//! Applications do not call this crate. They enable the `nats` feature of `corriere` and change their connection URL.
+//! The "NATS JetStream" chapter of the user guide describes the behaviour.
+//!
+//! A queue is a work-queue stream with one pull consumer, and a subscription is a consumer of the interest stream that
+//! holds all topics. A temporary destination is an inbox of core NATS.
+//!
+//! JetStream ties neither deliveries nor acknowledgements to a connection. The provider therefore lets `async-nats`
+//! reconnect, repeats what was not answered, and reports only a longer outage to the application.
+
+mod connection;
+mod consumers;
+mod endpoint;
+mod error;
+mod link;
+mod message;
+mod names;
+mod publisher;
+mod receiver;
+mod streams;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Destination;
+use corriere_core::provider::{Capability, Provider, ProviderError, ProviderScheme};
+use corriere_provider_kit::{Context, Driver};
+
+use self::connection::Connection;
+use self::endpoint::{Endpoint, SCHEME, TLS_SCHEME};
+use self::link::NatsLink;
+
+inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
+inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
+
+fn open(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    Ok(corriere_provider_kit::provider(NatsDriver(Endpoint::parse(scheme, address)?)))
+}
+
+#[derive(Debug)]
+struct NatsDriver(Endpoint);
+
+#[async_trait]
+impl Driver for NatsDriver {
+    type Link = NatsLink;
+
+    const NAME: &'static str = "NATS";
+
+    const CAPABILITIES: &'static [Capability] = &[
+        Capability::Authentication,
+        Capability::DurableSubscriptions,
+        Capability::Scheduling,
+        Capability::Selectors,
+        Capability::SharedSubscriptions,
+        Capability::TemporaryDestinations,
+        Capability::Wildcards,
+    ];
+
+    fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
+        self.0.subjects.check(destination)
+    }
+
+    async fn connect(&self, context: Arc<Context>) -> Result<NatsLink, ProviderError> {
+        Ok(NatsLink::new(Connection::open(self.0.clone(), context).await?))
+    }
+}

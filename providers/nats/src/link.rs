@@ -1,0 +1,105 @@
+//! The operations of a connection, as the provider kit calls them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::provider::{ProviderError, SubscriptionKind};
+use corriere_core::{Destination, Message};
+use corriere_provider_kit::{Batch, Confirm, Link, Subscription, invalid_destination};
+use parking_lot::Mutex;
+
+use crate::connection::Connection;
+use crate::consumers::Consumer;
+use crate::message::Record;
+use crate::publisher::Publisher;
+use crate::receiver::{Inbox, NatsReceiver, PullReceiver, Tag};
+
+pub(crate) struct NatsLink {
+    connection: Arc<Connection>,
+    publisher: Arc<Publisher>,
+    /// The inboxes of the temporary queues, by subject. They keep their messages while they have no consumer.
+    temporary_queues: Mutex<HashMap<String, Arc<Inbox>>>,
+}
+
+impl NatsLink {
+    pub(crate) fn new(connection: Arc<Connection>) -> Self {
+        Self {
+            publisher: Publisher::new(Arc::clone(&connection)),
+            connection,
+            temporary_queues: Mutex::default(),
+        }
+    }
+
+    fn subject(&self, destination: &Destination) -> String {
+        self.connection.endpoint.subjects.of(destination)
+    }
+}
+
+#[async_trait]
+impl Link for NatsLink {
+    type Record = Record;
+    type Receiver = NatsReceiver;
+
+    fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
+        Record::encode(&self.connection, destination, message)
+    }
+
+    fn encode_dead_letter(
+        &self,
+        destination: &Destination,
+        letter: &Message,
+        original: &Tag,
+    ) -> Result<Record, ProviderError> {
+        Ok(Record::dead_letter(&self.connection, destination, letter, &original.headers))
+    }
+
+    async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
+        Arc::clone(&self.publisher).publish(batch).await
+    }
+
+    async fn subscribe(&self, subscription: &Subscription) -> Result<NatsReceiver, ProviderError> {
+        let destination = &subscription.destination;
+        if !destination.is_temporary() {
+            let receiver = PullReceiver::open(&self.connection, subscription).await?;
+            return Ok(NatsReceiver::Pull(Box::new(receiver)));
+        }
+        if destination.is_topic() {
+            return Ok(NatsReceiver::Inbox(Inbox::open(&self.connection, destination).await?));
+        }
+        match self.temporary_queues.lock().get(&self.subject(destination)) {
+            Some(inbox) => Ok(NatsReceiver::Inbox(Arc::clone(inbox))),
+            None => Err(invalid_destination(destination, "the temporary queue does not exist")),
+        }
+    }
+
+    async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
+        let deleted = Consumer::unsubscribe(&self.connection, kind).await;
+        deleted.map_err(|failure| self.connection.error("cannot delete the subscription", failure))
+    }
+
+    async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
+        // The name is the subject, so that other clients know where to reply.
+        let subject = self.subject(&proposed);
+        let destination = Destination::temporary(proposed.kind(), &subject)
+            .map_err(|error| invalid_destination(&proposed, &error.to_string()))?;
+        if !destination.is_topic() {
+            let inbox = Inbox::open(&self.connection, &destination).await?;
+            self.temporary_queues.lock().insert(subject, inbox);
+        }
+        Ok(destination)
+    }
+
+    async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
+        let Some(inbox) = self.temporary_queues.lock().remove(&self.subject(destination)) else {
+            return Ok(());
+        };
+        inbox.delete().await
+    }
+
+    async fn close(&self) {
+        self.temporary_queues.lock().clear();
+        // When its client is dropped, `async-nats` discards what it has not written.
+        _ = self.connection.round_trip().await;
+    }
+}

@@ -1,0 +1,166 @@
+//! Publishes messages, and repeats those that JetStream does not confirm.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::publish::PublishAck;
+use corriere_core::Destination;
+use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Batch, Confirm, invalid_destination};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::connection::{Connection, RETRY_DELAY, Reply};
+use crate::error::Failure;
+use crate::message::Record;
+use crate::{names, streams};
+
+/// The number of destinations at which the publisher forgets their streams.
+const MAX_CHECKED: usize = 10_000;
+/// The time between checks that a stream still exists.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) struct Publisher {
+    connection: Arc<Connection>,
+    /// The destinations that are known to have a stream, each with the time of the last check.
+    checked: Mutex<HashMap<Destination, Instant>>,
+    /// The streams that were recently prepared for delays. An entry expires, because a stream that has been recreated
+    /// could drop delayed messages silently.
+    delaying: Mutex<HashMap<Destination, (String, Instant)>>,
+}
+
+impl Publisher {
+    pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
+        Arc::new(Self { connection, checked: Mutex::default(), delaying: Mutex::default() })
+    }
+
+    pub(crate) async fn publish(self: Arc<Self>, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
+        let Batch { mut records, deadline, is_transaction, .. } = batch;
+        // A transaction with an invalid destination sends nothing.
+        for record in &mut records {
+            let routed = timeout_at(deadline, self.route(record)).await.unwrap_or(Err(Failure::TimedOut));
+            routed.map_err(|failure| self.error(record, failure))?;
+        }
+        let mut replies = Vec::with_capacity(records.len());
+        for record in &records {
+            replies.push(self.send(record).await?);
+        }
+        Ok(Box::pin(async move {
+            for (record, reply) in records.into_iter().zip(replies) {
+                let confirmed = if record.destination.is_temporary() {
+                    self.confirm_forwarded(&record, reply, is_transaction).await
+                } else {
+                    timeout_at(deadline, self.confirm_stored(&record, reply))
+                        .await
+                        .unwrap_or(Err(Failure::TimedOut))
+                };
+                confirmed.map_err(|failure| self.error(&record, failure))?;
+            }
+            Ok(())
+        }))
+    }
+
+    /// Makes sure that a stream stores the record.
+    async fn route(&self, record: &mut Record) -> Result<(), Failure> {
+        let destination = &record.destination;
+        if record.is_delayed {
+            let stream = Box::pin(self.stream_for_delays(destination)).await?;
+            record.subject = names::delayed(&stream, &self.connection.unique_id()).into();
+            return Ok(());
+        }
+        if destination.is_temporary() || self.checked.lock().contains_key(destination) {
+            return Ok(());
+        }
+        // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
+        let subject = record.subject.as_str();
+        match Box::pin(streams::find(&self.connection, subject)).await {
+            Ok(found) if found.is_empty() => {
+                _ = Box::pin(streams::declare(&self.connection, destination)).await?
+            }
+            Err(failure) if !failure.is_denied() => return Err(failure),
+            _ => {}
+        }
+        let mut checked = self.checked.lock();
+        if checked.len() >= MAX_CHECKED {
+            checked.clear();
+        }
+        checked.insert(destination.clone(), Instant::now());
+        Ok(())
+    }
+
+    async fn stream_for_delays(&self, destination: &Destination) -> Result<String, Failure> {
+        self.delaying.lock().retain(|_, (_, time)| time.elapsed() < RECHECK_INTERVAL);
+        if let Some((stream, _)) = self.delaying.lock().get(destination) {
+            return Ok(stream.clone());
+        }
+        let stream = streams::declare_for_delays(&self.connection, destination).await?;
+        self.delaying.lock().insert(destination.clone(), (stream.clone(), Instant::now()));
+        Ok(stream)
+    }
+
+    async fn send(&self, record: &Record) -> Result<Reply, ProviderError> {
+        self.connection.request(record.subject.clone(), record.headers.clone(), record.payload.clone()).await
+    }
+
+    /// Waits until the stream has stored the record. The caller limits the time.
+    async fn confirm_stored(&self, record: &Record, mut reply: Reply) -> Result<(), Failure> {
+        loop {
+            let next_attempt = reply.sent_at + RETRY_DELAY;
+            match reply.parse::<PublishAck>().await {
+                Ok(_) => return Ok(()),
+                Err(failure) if failure.is_transient() => sleep_until(next_attempt).await,
+                Err(failure) => return Err(failure),
+            }
+            // A deleted stream looks like one without a leader.
+            if self.claim_recheck(&record.destination)
+                && let Err(failure) = Box::pin(streams::declare(&self.connection, &record.destination)).await
+                && !failure.is_transient()
+                && !failure.is_denied()
+            {
+                return Err(failure);
+            }
+            reply = self.send(record).await?;
+        }
+    }
+
+    /// Returns `true` for one of the sends that wait for a destination, once in each [`RECHECK_INTERVAL`].
+    fn claim_recheck(&self, destination: &Destination) -> bool {
+        match self.checked.lock().get_mut(destination) {
+            Some(time) if time.elapsed() >= RECHECK_INTERVAL => {
+                *time = Instant::now();
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Waits until the server has passed the record to an inbox. The server replies only if it could not.
+    async fn confirm_forwarded(
+        &self,
+        record: &Record,
+        reply: Reply,
+        is_transaction: bool,
+    ) -> Result<(), Failure> {
+        self.connection.round_trip().await?;
+        match reply.failure() {
+            None => Ok(()),
+            Some(Failure::NoResponders) if is_transaction || record.destination.is_topic() => Ok(()),
+            Some(Failure::NoResponders) => {
+                Err(invalid_destination(&record.destination, "the temporary queue does not exist").into())
+            }
+            Some(failure) => Err(failure),
+        }
+    }
+
+    fn error(&self, record: &Record, failure: Failure) -> ProviderError {
+        if !failure.is_full() && !failure.is_transient() {
+            return self.connection.error(&record.destination, failure);
+        }
+        ProviderError::ResourceExhausted {
+            message_id: record.message_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+            destination: record.destination.to_string(),
+            reason: failure.to_string(),
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Receives from a JetStream consumer, or from the inbox of a temporary destination.
+
+mod inbox;
+mod pull;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{HeaderMap, Subject};
+use async_trait::async_trait;
+use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Incoming, Receiver, Window};
+
+pub(crate) use self::inbox::Inbox;
+pub(crate) use self::pull::PullReceiver;
+
+/// What is needed to settle a message of a stream. For a message of an inbox, the fields are empty.
+pub(crate) struct Tag {
+    ack_subject: Subject,
+    /// The position in the stream.
+    sequence: u64,
+    /// The headers as they were received.
+    pub(crate) headers: HeaderMap,
+}
+
+pub(crate) enum NatsReceiver {
+    Pull(Box<PullReceiver>),
+    Inbox(Arc<Inbox>),
+}
+
+#[async_trait]
+impl Receiver for NatsReceiver {
+    type Tag = Tag;
+
+    async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.receive(window).await,
+            Self::Inbox(inbox) => inbox.receive(window).await,
+        }
+    }
+
+    async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.drain(window).await,
+            Self::Inbox(inbox) => inbox.drain(window).await,
+        }
+    }
+
+    async fn acknowledge(&mut self, tags: Vec<Tag>, _: &mut Window<Tag>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.acknowledge(tags).await,
+            Self::Inbox(_) => Ok(()),
+        }
+    }
+
+    async fn release(
+        &mut self,
+        messages: Vec<Incoming<Tag>>,
+        _: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.release(messages).await?,
+            Self::Inbox(inbox) => inbox.release(messages),
+        }
+        Ok(())
+    }
+
+    async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.adjust(window).await,
+            Self::Inbox(_) => Ok(()),
+        }
+    }
+
+    async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<bool, ProviderError> {
+        let Self::Pull(receiver) = self else { return Ok(false) };
+        receiver.retry_later(tag, delay).await?;
+        Ok(true)
+    }
+
+    fn extend_interval(&self) -> Option<Duration> {
+        match self {
+            Self::Pull(receiver) => Some(receiver.extend_interval()),
+            Self::Inbox(_) => None,
+        }
+    }
+
+    async fn extend(&mut self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.extend(tags).await,
+            Self::Inbox(_) => Ok(()),
+        }
+    }
+
+    async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.close(unsettled).await?,
+            Self::Inbox(inbox) => inbox.release(unsettled),
+        }
+        Ok(())
+    }
+}

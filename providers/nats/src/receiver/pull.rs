@@ -1,0 +1,300 @@
+//! Pulls messages from a JetStream consumer, and settles them.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::AckKind;
+use async_nats::jetstream::consumer::Config;
+use async_nats::jetstream::consumer::pull::BatchConfig;
+use async_nats::{HeaderMap, StatusCode, Subject, Subscriber};
+use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Incoming, Subscription, Window};
+use futures_util::{FutureExt, StreamExt};
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::Tag;
+use crate::connection::{Connection, RETRY_DELAY, request_number};
+use crate::consumers::{Consumer, INACTIVE_THRESHOLD};
+use crate::error::rejected;
+use crate::message::{self, Metadata};
+
+/// The time for which a pull waits for messages on the server.
+const PREFETCH_EXPIRY: Duration = Duration::from_millis(500);
+/// The same for a synchronous receive, which can exceed its timeout by this much.
+const RECEIVE_EXPIRY: Duration = Duration::from_millis(100);
+/// The silence after which a pull counts as lost.
+const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limits of one pull, which stay below the buffers of `async-nats` and of the server.
+const MAX_PULL_MESSAGES: usize = 10_000;
+const MAX_PULL_BYTES: usize = 8 * 1024 * 1024;
+
+/// A receiver that has one short pull open at a time.
+///
+/// A pull cannot be cancelled safely: the messages that are on their way would wait for `ack_wait`, and later ones
+/// would overtake them. The receiver therefore lets each pull end, which the message streams of `async-nats` do not.
+pub(crate) struct PullReceiver {
+    consumer: Consumer,
+    config: Config,
+    subscription: Subscription,
+    pull_subject: Subject,
+    /// The prefix of the pulls' reply subjects.
+    inbox: String,
+    deliveries: Subscriber,
+    pull: Pull,
+    /// The stream positions of the unsettled messages.
+    held: HashSet<u64>,
+    /// The latest acknowledgement, unless the server is known to have processed it.
+    unconfirmed_ack: Option<Subject>,
+    tasks: JoinSet<()>,
+}
+
+/// The latest request for messages.
+struct Pull {
+    number: u64,
+    /// The number of messages that can still arrive. The pull has ended if this is 0.
+    remaining: usize,
+    /// The time at which the receiver stops waiting for them.
+    deadline: Instant,
+}
+
+impl PullReceiver {
+    pub(crate) async fn open(
+        connection: &Arc<Connection>,
+        subscription: &Subscription,
+    ) -> Result<Self, ProviderError> {
+        let declared = Box::pin(Consumer::declare(connection, subscription)).await;
+        let (consumer, config) =
+            declared.map_err(|failure| connection.error(&subscription.destination, failure))?;
+        let inbox = connection.client.new_inbox();
+        let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
+        let tasks = consumer.attend(subscription).await?;
+        Ok(Self {
+            pull_subject: format!("$JS.API.{}", consumer.operation("MSG.NEXT")).into(),
+            consumer,
+            config,
+            subscription: subscription.clone(),
+            inbox,
+            deliveries,
+            pull: Pull { number: 0, remaining: 0, deadline: Instant::now() },
+            held: HashSet::new(),
+            unconfirmed_ack: None,
+            tasks,
+        })
+    }
+
+    pub(super) async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        if let Some(message) = self.next().await? {
+            window.push(message);
+        }
+        while let Some(Some(reply)) = self.deliveries.next().now_or_never() {
+            if let Some(message) = self.on_reply(reply)? {
+                window.push(message);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        if self.pull.remaining > 0 {
+            return Ok(());
+        }
+        if window.has_demand() {
+            let expiry = if window.prefetch() == 0 { RECEIVE_EXPIRY } else { PREFETCH_EXPIRY };
+            let request = self.batch(window.room(), Some(expiry));
+            self.start_pull(request).await?;
+        } else if Instant::now() >= self.keep_alive_time() {
+            // No message fits into one byte, so this only keeps NATS from deleting an idle subscription.
+            self.start_pull(BatchConfig { max_bytes: 1, ..self.batch(1, None) }).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        while window.has_demand() && self.pull.remaining > 0 {
+            self.receive(window).await?;
+        }
+        while window.has_demand() {
+            let request = self.batch(window.room(), None);
+            self.start_pull(request).await?;
+            let messages = self.finish_pull().await?;
+            if messages.is_empty() {
+                break;
+            }
+            for message in messages {
+                window.push(message);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn acknowledge(&mut self, tags: Vec<Tag>) -> Result<(), ProviderError> {
+        for tag in tags {
+            self.settle(&tag, AckKind::Ack).await?;
+            self.unconfirmed_ack = Some(tag.ack_subject);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<(), ProviderError> {
+        self.settle(tag, AckKind::Nak(Some(delay))).await
+    }
+
+    pub(super) fn extend_interval(&self) -> Duration {
+        self.config.ack_wait / 3
+    }
+
+    pub(super) async fn extend(&self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
+        for tag in tags {
+            self.consumer.connection.notify(tag.ack_subject.clone(), AckKind::Progress.into()).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn release(&mut self, mut messages: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+        // An open pull would fetch the released messages again.
+        messages.extend(self.finish_pull().await?);
+        let Some(last) = messages.pop() else { return Ok(()) };
+        for message in messages {
+            self.settle(&message.tag, AckKind::Nak(None)).await?;
+        }
+        self.held.remove(&last.tag.sequence);
+        self.settle_and_wait(last.tag.ack_subject, AckKind::Nak(None)).await
+    }
+
+    pub(super) async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+        self.tasks.shutdown().await;
+        let result = if self.subscription.is_private() {
+            self.consumer.delete().await
+        } else {
+            self.release(unsettled).await?;
+            if let Some(subject) = self.unconfirmed_ack.take() {
+                self.settle_and_wait(subject, AckKind::Ack).await?;
+            }
+            // Another connection must not find the subscription in use after this.
+            self.consumer.connection.round_trip().await
+        };
+        if let Err(failure) = result {
+            tracing::warn!(consumer = self.consumer.name, %failure, "cannot close a NATS consumer");
+        }
+        Ok(())
+    }
+
+    async fn settle(&mut self, tag: &Tag, kind: AckKind) -> Result<(), ProviderError> {
+        self.held.remove(&tag.sequence);
+        self.consumer.connection.notify(tag.ack_subject.clone(), kind.into()).await
+    }
+
+    /// Settles a message, and waits until the consumer has processed that and all earlier settlements.
+    async fn settle_and_wait(&self, subject: Subject, kind: AckKind) -> Result<(), ProviderError> {
+        let reply = self.consumer.connection.request(subject, HeaderMap::new(), kind.into()).await?;
+        if let Err(failure) = reply.wait().await {
+            tracing::warn!(
+                consumer = self.consumer.name,
+                %failure,
+                "NATS did not confirm a settlement, and may redeliver messages after `ack_wait`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Builds a request for `count` messages within the consumer's limits. Without an expiry, it does not wait.
+    fn batch(&self, count: usize, expires: Option<Duration>) -> BatchConfig {
+        let limited = |wanted: usize, limit: i64| match usize::try_from(limit) {
+            Ok(limit @ 1..) => wanted.min(limit),
+            _ => wanted,
+        };
+        let max_bytes = MAX_PULL_BYTES + self.consumer.connection.client.max_payload();
+        BatchConfig {
+            batch: limited(count.min(MAX_PULL_MESSAGES), self.config.max_batch),
+            max_bytes: limited(max_bytes, self.config.max_bytes),
+            no_wait: expires.is_none(),
+            expires,
+            ..BatchConfig::default()
+        }
+    }
+
+    async fn start_pull(&mut self, request: BatchConfig) -> Result<(), ProviderError> {
+        let number = self.pull.number + 1;
+        self.pull = Pull { number, remaining: request.batch, deadline: Instant::now() + PULL_TIMEOUT };
+        let (reply_to, body) = (format!("{}.{number}", self.inbox), json!(request).to_string());
+        let client = &self.consumer.connection.client;
+        let sent = client.publish_with_reply(self.pull_subject.clone(), reply_to, body.into()).await;
+        sent.map_err(|_| ProviderError::ConnectionLost)
+    }
+
+    /// Waits for the end of the pull, and returns its remaining messages.
+    async fn finish_pull(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
+        let mut messages = Vec::new();
+        while self.pull.remaining > 0 {
+            messages.extend(self.next().await?);
+        }
+        Ok(messages)
+    }
+
+    fn keep_alive_time(&self) -> Instant {
+        self.pull.deadline + INACTIVE_THRESHOLD / 6
+    }
+
+    /// Waits for one reply, or until a new pull may be due. This method is cancel safe.
+    async fn next(&mut self) -> Result<Option<Incoming<Tag>>, ProviderError> {
+        let deadline = if self.pull.remaining > 0 { self.pull.deadline } else { self.keep_alive_time() };
+        let Ok(reply) = timeout_at(deadline, self.deliveries.next()).await else {
+            self.pull.remaining = 0;
+            return Ok(None);
+        };
+        self.on_reply(reply.ok_or(ProviderError::ConnectionLost)?)
+    }
+
+    fn on_reply(&mut self, reply: async_nats::Message) -> Result<Option<Incoming<Tag>>, ProviderError> {
+        let Some(ack_subject) = reply.reply.clone() else {
+            self.on_status(&reply)?;
+            return Ok(None);
+        };
+        let metadata = Metadata::parse(&ack_subject)
+            .ok_or_else(|| rejected(format!("invalid acknowledgement subject `{ack_subject}`")))?;
+        self.pull.remaining = self.pull.remaining.saturating_sub(1);
+        self.pull.deadline = Instant::now() + PULL_TIMEOUT;
+        // After a pause or an election, NATS can redeliver a message that is still here. One settlement covers both.
+        if !self.held.insert(metadata.sequence) {
+            return Ok(None);
+        }
+        let destination = if self.subscription.destination.is_wildcard() {
+            self.consumer.connection.endpoint.subjects.topic(&reply.subject)
+        } else {
+            self.subscription.destination.clone()
+        };
+        let headers = reply.headers.unwrap_or_default();
+        let mut message = message::decode(destination, &headers, reply.payload);
+        metadata.complete(&mut message, &self.consumer.stream);
+        let mut incoming = Incoming::new(Tag { ack_subject, sequence: metadata.sequence, headers }, message);
+        incoming.requeues = metadata.deliveries.saturating_sub(1);
+        Ok(Some(incoming))
+    }
+
+    fn on_status(&mut self, reply: &async_nats::Message) -> Result<(), ProviderError> {
+        if request_number(reply) != Some(self.pull.number) {
+            return Ok(());
+        }
+        let description = reply.description.as_deref().unwrap_or_default();
+        if description.starts_with("Bad Request") || description.starts_with("Exceeded MaxRequest") {
+            return Err(rejected(format!(
+                "consumer `{}` rejected a pull: {description}",
+                self.consumer.name
+            )));
+        }
+        let unsent = reply.headers.as_ref().and_then(|headers| headers.get("Nats-Pending-Messages"));
+        match unsent.and_then(|count| count.as_str().parse::<usize>().ok()) {
+            // In a cluster, the status can overtake messages whose delivery is still being replicated.
+            Some(unsent) => self.pull.remaining = self.pull.remaining.saturating_sub(unsent),
+            None if matches!(reply.status, Some(StatusCode::NOT_FOUND | StatusCode::TIMEOUT)) => {
+                self.pull.remaining = 0;
+            }
+            // The consumer has no leader or is gone. Its monitor decides when to give up.
+            None => self.pull.deadline = Instant::now() + RETRY_DELAY,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! Tests slow handlers, delays, size limits and outages.
+
+use std::time::Duration;
+
+use corriere_core::{Message, Schedule};
+use futures_util::StreamExt;
+
+use crate::server::Nats;
+use crate::support::{
+    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, wait_until,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn held_message_is_extended_until_it_is_acknowledged() {
+    let nats = Nats::start(1, "");
+    let session = connect(&format!("{}?nats.ackWait=1000", nats.url())).await.unwrap();
+    let client = native(&nats).await.client();
+    let mut settlements = client.subscribe("$JS.ACK.>").await.unwrap();
+    send(&session, "q", &Message::text("slow")).await.unwrap();
+    let consumer = consume(&session, "q").await.unwrap();
+    let delivery = next(&consumer).await;
+    for _ in 0..5 {
+        assert_eq!(or_timeout(settlements.next()).await.unwrap().payload, "+WPI");
+    }
+    delivery.acknowledge().await.unwrap();
+    let stream = native(&nats).await.get_stream("corriere-queue-q").await.unwrap();
+    wait_until(async || stream.get_info().await.unwrap().state.messages == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn consumer_and_delayed_topic_message_survive_a_server_restart() {
+    let mut nats = Nats::start(1, "");
+    // On a slow machine, the restart takes longer than the provider reconnects by itself.
+    let session = connect(&format!("failover:({})", nats.url())).await.unwrap();
+    let consumer = session.create_shared_durable_consumer(&destination("topic://t"), "s").await.unwrap();
+    let mut message = Message::text("delayed");
+    Schedule::after(Duration::from_secs(1)).apply_to(&mut message);
+    send(&session, "topic://t", &message).await.unwrap();
+    nats.kill(0);
+    nats.restart(0);
+    assert_eq!(next_text(&consumer).await, "delayed");
+
+    Schedule::every(Duration::from_secs(1)).apply_to(&mut message);
+    assert_fails(send(&session, "q", &message).await, "cannot repeat");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn lasting_outage_ends_the_connection() {
+    let mut nats = Nats::start(1, "");
+    let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
+    nats.kill(0);
+    wait_until(async || consumer.is_closed()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn deleted_stream_is_created_again_and_ends_the_connections_of_its_consumers() {
+    let nats = Nats::start(1, "");
+    let session = connect(&nats.url()).await.unwrap();
+    send(&session, "q", &Message::text("deleted")).await.unwrap();
+    let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
+    native(&nats).await.delete_stream("corriere-queue-q").await.unwrap();
+    send(&session, "q", &Message::text("kept")).await.unwrap();
+    wait_until(async || consumer.is_closed()).await;
+    assert_eq!(next_text(&consume(&session, "q").await.unwrap()).await, "kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn oversized_message_is_rejected_but_one_at_the_limit_can_be_dead_lettered() {
+    let nats = Nats::start(1, "max_payload: 4096");
+    let session =
+        connect(&format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url())).await.unwrap();
+    assert_fails(send(&session, "q", &Message::bytes(vec![0; 4096])).await, "`max_payload` is 4096");
+
+    let consumer = consume(&session, "q").await.unwrap();
+    native(&nats).await.publish("q", vec![0; 4096].into()).await.unwrap().await.unwrap();
+    let _failed = next(&consumer).await;
+    session.recover().await.unwrap();
+    let letters = consume(&session, "DLQ.q").await.unwrap();
+    assert_eq!(next(&letters).await.message().as_bytes().unwrap().len(), 4096);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_deleted() {
+    let nats = Nats::start(1, "");
+    let (owner, other) = (connect(&nats.url()).await.unwrap(), connect(&nats.url()).await.unwrap());
+    let (old, new) = (destination("topic://a.>"), destination("topic://a"));
+    let consumer = owner.create_shared_durable_consumer(&old, "s").await.unwrap();
+    assert_fails(other.create_shared_durable_consumer(&new, "s").await, "is in use");
+    assert_fails(other.unsubscribe_shared("s").await, "is in use");
+    consumer.close().await.unwrap();
+    wait_until(async || other.create_shared_durable_consumer(&new, "s").await.is_ok()).await;
+}

@@ -1,0 +1,74 @@
+//! Tests the provider together with native clients, and on streams that it did not create.
+
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
+use corriere_core::{Error, Message, Schedule, Value};
+use futures_util::StreamExt;
+
+use crate::server::Nats;
+use crate::support::{assert_fails, connect, consume, native, next, next_text, or_timeout, send};
+
+fn shop() -> Config {
+    Config { name: "SHOP".to_owned(), subjects: vec!["shop.>".to_owned()], ..Config::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn native_client_gets_a_plain_reply_to_a_plain_request() {
+    let nats = Nats::start(1, "");
+    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let consumer = consume(&session, "orders").await.unwrap();
+    let mut replies = jetstream.client().subscribe("_INBOX.native").await.unwrap();
+    let mut headers = HeaderMap::new();
+    headers.insert("Content-Type", "application/json");
+    headers.insert("__TypeId__", "shop.Order");
+    headers.insert("jms-reply-to", "temp-queue://_INBOX.native");
+    jetstream.publish_with_headers("orders", headers, "{}".into()).await.unwrap().await.unwrap();
+
+    let request = next(&consumer).await.into_message();
+    assert_eq!(request.as_text().unwrap(), Some("{}"));
+    assert_eq!(request.properties().get("_type"), Some(&Value::from("shop.Order")));
+    let mut reply = Message::text("Köln");
+    reply.set_property("count", 3).unwrap();
+    send(&session, &request.headers().reply_to.as_ref().unwrap().to_string(), &reply).await.unwrap();
+    let reply = or_timeout(replies.next()).await.unwrap();
+    assert_eq!(reply.payload, "Köln");
+    assert_eq!(reply.headers.unwrap().get("count").unwrap().as_str(), "3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn existing_stream_is_used_as_it_is_and_none_is_created() {
+    let nats = Nats::start(1, "");
+    let config = Config { max_messages: 1, discard: DiscardPolicy::New, ..shop() };
+    let stream = native(&nats).await.create_stream(config).await.unwrap();
+    let session =
+        connect(&format!("{}?nats.createStreams=false&nats.topicPrefix=", nats.url())).await.unwrap();
+    let subscriber = consume(&session, "topic://shop.*").await.unwrap();
+    let mut message = Message::text("m");
+    send(&session, "shop.orders", &message).await.unwrap();
+    assert_eq!(next_text(&subscriber).await, "m");
+    assert_eq!(next_text(&consume(&session, "shop.orders").await.unwrap()).await, "m");
+
+    let error = send(&session, "shop.orders", &message).await.unwrap_err();
+    assert!(matches!(&error, Error::Provider(error) if error.is_full()), "{error}");
+    assert_fails(send(&session, "other", &message).await, "`nats.createStreams` is false");
+    assert_fails(consume(&session, "other").await, "`nats.createStreams` is false");
+    Schedule::after(Duration::from_hours(1)).apply_to(&mut message);
+    assert_fails(send(&session, "shop.orders", &message).await, "allow_msg_schedules");
+    assert_eq!(stream.get_info().await.unwrap().config, stream.cached_info().config);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn consumer_that_would_strand_messages_is_rejected() {
+    let nats = Nats::start(1, "");
+    let stream = native(&nats).await.create_stream(shop()).await.unwrap();
+    let durable_name = Some("corriere-queue-shop~orders".to_owned());
+    let config = pull::Config { durable_name, max_deliver: 3, ..pull::Config::default() };
+    or_timeout(stream.create_consumer(config)).await.unwrap();
+    assert_fails(consume(&connect(&nats.url()).await.unwrap(), "shop.orders").await, "max_deliver");
+}
