@@ -52,6 +52,7 @@ impl ProviderConnection for VmConnection {
             Capability::Browse,
             Capability::Selectors,
             Capability::MessageGroups,
+            Capability::ExclusiveConsumers,
             Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::Events,

@@ -16,6 +16,21 @@ pub fn split_options(url: &str) -> (&str, &str) {
     }
 }
 
+/// Splits the options of `url` into those of the client and those of its provider. A provider's options are named
+/// after its scheme: `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have none.
+#[must_use]
+pub fn partition_options(url: &str) -> (String, String) {
+    let query = split_options(url).1;
+    let scheme = url.split([':', '+']).next().unwrap_or_default().to_ascii_lowercase();
+    if ["vm", "tcp", "ssl", "nio", "auto", "failover", "discovery"].contains(&scheme.as_str()) {
+        return (query.to_owned(), String::new());
+    }
+    let prefix = format!("{scheme}.");
+    let (provider, client): (Vec<_>, Vec<_>) =
+        query.split('&').partition(|option| option.starts_with(&prefix));
+    (client.join("&"), provider.join("&"))
+}
+
 /// Returns whether `url` has the scheme `discovery`.
 #[must_use]
 pub fn is_discovery(url: &str) -> bool {
@@ -64,6 +79,12 @@ mod tests {
         assert_eq!(split_options(address), (address, ""));
         assert_eq!(split_options(&format!("{address}?timeout=1")), (address, "timeout=1"));
         assert_eq!(split_options("tcp://h:1?jms.password=)?"), ("tcp://h:1", "jms.password=)?"));
+    }
+
+    #[test]
+    fn options_named_after_the_scheme_belong_to_the_provider() {
+        let (client, provider) = partition_options("kafka+ssl://h?kafka.a=1&tls.ca=x&nats.b=2&kafka.c=3");
+        assert_eq!((client.as_str(), provider.as_str()), ("tls.ca=x&nats.b=2", "kafka.a=1&kafka.c=3"));
     }
 
     #[test]

@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::log::DROPPED_LINES;
-use corriere_core::{Clock, DiscardReason};
+use corriere_core::provider::LagGauge;
+use corriere_core::{Clock, Destination, DiscardReason};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
@@ -20,6 +21,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
 
+/// A destination, and the name of a subscription to it.
+type SubscriptionLabels = (Destination, Arc<str>);
+
 const LISTENER_GAUGES: &[ListenerGauge] = &[
     ("corriere_listener_receiving", "Whether the listener is active.", |status| is_receiving(status).into()),
     ("corriere_listener_workers", "Workers of the listener.", |status| status.workers),
@@ -31,6 +35,8 @@ pub(super) struct Sampler {
     health: Health,
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
+    /// The latest lag of each subscription, or `None` if it has no consumer any more.
+    lags: Mutex<HashMap<SubscriptionLabels, Option<u64>>>,
     #[cfg(feature = "embedded")]
     broker: Mutex<super::broker_metrics::BrokerMetrics>,
 }
@@ -40,6 +46,7 @@ impl Sampler {
         Self {
             health,
             listeners: Mutex::default(),
+            lags: Mutex::default(),
             #[cfg(feature = "embedded")]
             broker: Mutex::default(),
         }
@@ -59,6 +66,7 @@ impl Sampler {
         }
         let Phase::Running(components) = self.health.phase() else { return };
         self.sample_listeners(&components.listeners);
+        self.sample_lags();
         describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");
         counter!("corriere_clock_steps_total").absolute(Clock::system_steps());
         describe_counter!("corriere_log_dropped_lines_total", "Log lines that could not be written.");
@@ -95,6 +103,23 @@ impl Sampler {
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {
             self.broker.lock().sample(broker);
+        }
+    }
+
+    fn sample_lags(&self) {
+        const NAME: &str = "corriere_consumer_lag_messages";
+        let mut lags = self.lags.lock();
+        lags.retain(|_, lag| lag.take().is_some());
+        for (destination, subscription, messages) in LagGauge::all() {
+            let lag = lags.entry((destination, subscription)).or_default();
+            *lag = Some(messages).max(*lag);
+        }
+        for ((destination, subscription), lag) in &*lags {
+            describe_gauge!(NAME, "Messages that wait at the broker for a consumer.");
+            let labels =
+                [("destination", destination.to_string()), ("subscription", String::from(&**subscription))];
+            // A recorder cannot remove a series, and zero would claim that a stopped listener has caught up.
+            gauge!(NAME, &labels).set(lag.map_or(f64::NAN, |messages| messages as f64));
         }
     }
 

@@ -282,8 +282,11 @@ impl ConnectionFactory {
     /// See [`provider_for`].
     #[doc(hidden)]
     pub fn provider(&self) -> Result<Arc<dyn Provider>, ProviderError> {
-        match &self.url.failover {
-            Some(url) => Ok(Arc::new(FailoverProvider(url.clone()))),
+        if let Some(url) = &self.url.failover {
+            return Ok(Arc::new(FailoverProvider(url.clone())));
+        }
+        match &self.url.provider_options {
+            Some(options) => provider_for(&self.url.scheme, &format!("{}?{}", self.url.target, options.0)),
             None => provider_for(&self.url.scheme, &self.url.target),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker_url::{is_discovery, replacement_for, split_options};
+use crate::broker_url::{is_discovery, partition_options, replacement_for, split_options};
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
@@ -24,6 +24,8 @@ pub(super) struct FactoryUrl {
     /// The brokers and reconnection options, if this is a `failover:` URL.
     pub(super) failover: Option<FailoverUrl>,
     pub(super) options: Options,
+    /// The options that the provider parses. They may contain secrets, which this type keeps out of `Debug`.
+    pub(super) provider_options: Option<Password>,
 }
 
 /// Parsed URL options. Option names follow ActiveMQ.
@@ -308,7 +310,8 @@ impl FactoryUrl {
             (None, None)
         };
         let mut options = Options::default();
-        read_options(address, rest.as_deref().unwrap_or(query), OPTIONS, &[PASSWORD], &mut options)?;
+        let (client_options, provider_options) = partition_options(url);
+        read_options(address, &rest.unwrap_or(client_options), OPTIONS, &[PASSWORD], &mut options)?;
         if options.password.is_some() && options.password_source.is_some() {
             return Err(UrlError::TwoPasswords { url: address.to_owned() });
         }
@@ -340,6 +343,7 @@ impl FactoryUrl {
             target: target.trim_start_matches("//").to_owned(),
             failover,
             options,
+            provider_options: (!provider_options.is_empty()).then(|| Password(provider_options.into())),
         })
     }
 }

@@ -48,6 +48,8 @@ pub enum Capability {
     /// The provider can complete a non-persistent send before the broker has accepted the message. This saves
     /// a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
     AsyncSend,
+    /// Consumers that receive all of a queue's messages while the others stand by.
+    ExclusiveConsumers,
 }
 
 impl Capability {
@@ -75,6 +77,7 @@ impl fmt::Display for Capability {
             Self::Selectors => "message selectors",
             Self::DurableSubscriptions => "durable subscriptions",
             Self::AsyncSend => "asynchronous sends",
+            Self::ExclusiveConsumers => "exclusive consumers (`consumer.exclusive`)",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

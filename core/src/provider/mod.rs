@@ -16,6 +16,7 @@ mod completion;
 mod connect_options;
 mod error;
 mod event;
+mod lag;
 mod mailbox;
 mod password_source;
 pub mod quota;
@@ -40,6 +41,7 @@ pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};
+pub use lag::LagGauge;
 pub use mailbox::{
     MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
 };

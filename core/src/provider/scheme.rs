@@ -9,7 +9,8 @@ use super::{Provider, ProviderError};
 pub struct ProviderScheme {
     /// The URL scheme that the provider handles, without the trailing colon.
     pub scheme: &'static str,
-    /// Returns the provider for `address`, which is the URL without its scheme and query.
+    /// Returns the provider for `address`, which is the URL without its scheme. Its query has only the options that
+    /// are named after the scheme, such as `kafka.linger.ms`.
     pub open: fn(address: &str) -> Result<Arc<dyn Provider>, ProviderError>,
 }
 
@@ -29,6 +30,8 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
         known.push(format!("`{}:`", candidate.scheme));
     }
     known.sort_unstable();
+    // The options may contain secrets.
+    let address = address.split('?').next().unwrap_or_default();
     Err(ProviderError::Unreachable {
         url: format!("{scheme}:{address}"),
         reason: if known.is_empty() {

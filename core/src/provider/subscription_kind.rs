@@ -11,7 +11,7 @@ pub const SHARED_CLIENT_ID: &str = "@shared";
 ///
 /// A named subscription requires a topic and is created on first use. The name of a shared subscription is
 /// not scoped to the client id. Each variant has its own namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SubscriptionKind {
     /// A queue consumer, or an unshared non-durable topic subscription.
     #[default]

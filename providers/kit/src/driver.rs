@@ -196,6 +196,12 @@ pub trait Receiver: Send + 'static {
         false
     }
 
+    /// Returns `true` if an open receiver keeps other processes from getting messages, as the owner of a partition
+    /// does. The kit then closes it with its last consumer. Otherwise it stays open while redelivery delays run.
+    fn blocks_others(&self) -> bool {
+        false
+    }
+
     /// Asks the broker to count a delivery and to redeliver the message after `delay`. Returns `false` if it cannot,
     /// in which case the message waits in the window. The kit offers only failures that count as an attempt, under a
     /// non-blocking policy, of messages without a key.

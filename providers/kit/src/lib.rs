@@ -1,1 +1,42 @@
-//! The provider kit.
+//! Builds a Corriere provider from a broker's basic operations.
+//!
+//! A provider implements [`Driver`], [`Link`] and [`Receiver`], and calls [`register_driver!`]. The kit adds prefetch,
+//! the acknowledgement modes, redelivery, dead letters, ordering by key and at-least-once transactions. The chapter
+//! "Writing a provider" of the user guide has a complete example.
+//!
+//! A connection runs three kinds of task:
+//!
+//! - The *router* executes commands in submission order and buffers transactions.
+//! - The *publisher* sends messages and waits for their confirms.
+//! - A *source* consumes one queue or subscription on behalf of all of the connection's consumers of it.
+//!
+//! The kit never reconnects. It reports a lost connection, and the listener container, the template or the
+//! `failover:` provider opens a new one.
+
+mod checks;
+mod connection;
+mod context;
+mod dead_letter;
+mod driver;
+pub mod plain;
+mod publisher;
+mod registration;
+mod router;
+mod source;
+mod subscription;
+mod window;
+
+pub use async_trait::async_trait;
+
+pub use self::checks::invalid_destination;
+pub use self::context::Context;
+pub use self::driver::{Batch, Confirm, Driver, Link, Receiver};
+pub use self::registration::{provider, split_options};
+pub use self::subscription::Subscription;
+pub use self::window::{Incoming, Window};
+
+#[doc(hidden)]
+pub mod __private {
+    pub use corriere_core::provider::ProviderScheme;
+    pub use inventory;
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, ProviderError};
 use corriere_core::user_info::redact_user_info;
+use corriere_provider_kit::split_options;
 use lapin::tcp::RustlsConnector;
 use lapin::types::is_sendable_short_string;
 use lapin::uri::{AMQPScheme, AMQPUri};
@@ -31,7 +32,11 @@ impl Endpoint {
     /// Parses the part of a URL after `scheme`, such as `//mq.example:5672/shop`.
     pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
         let address = address.trim_start_matches("//");
+        let (address, options) = split_options(address);
         let url = format!("{scheme}://{address}");
+        if !options.is_empty() {
+            return Err(ProviderError::Address { url, expected: "a URL without rabbitmq.* options" });
+        }
         match parse_uri(scheme, address) {
             Some(uri) => Ok(Self { url, uri }),
             None => Err(ProviderError::Address {
@@ -42,7 +47,7 @@ impl Endpoint {
     }
 
     /// Opens a connection. `role` is part of the connection name that RabbitMQ's management tools show.
-    pub(crate) async fn connect(
+    pub(crate) async fn open(
         &self,
         options: &ConnectOptions,
         role: &str,

@@ -1,6 +1,5 @@
 //! Converts `lapin` errors to provider errors.
 
-use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 use lapin::ErrorKind;
 
@@ -35,8 +34,4 @@ pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
 
 pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
     ProviderError::Remote { exception: "RabbitMQ".to_owned(), reason: reason.into() }
-}
-
-pub(crate) fn invalid_destination(destination: &Destination, reason: &str) -> ProviderError {
-    ProviderError::InvalidDestination { destination: destination.to_string(), reason: reason.to_owned() }
 }

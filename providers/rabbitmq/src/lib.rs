@@ -3,78 +3,56 @@
 //! Applications do not call this crate. They enable the `rabbitmq` feature of `corriere` and change their
 //! connection URL. The "RabbitMQ" chapter of the user guide describes the behaviour.
 //!
-//! A provider connection runs three kinds of task:
-//!
-//! - The *router* executes commands in submission order and buffers transactions.
-//! - The *publisher* sends messages and waits for their confirms. It has its own AMQP connection, because
-//!   RabbitMQ stops reading from publishing connections during a resource alarm, which would also block acks.
-//! - A *source* consumes one RabbitMQ queue on behalf of all of the connection's consumers of that queue.
-//!
-//! The provider never reconnects. It reports a lost connection, and the listener container, the template or
-//! the `failover:` provider opens a new connection.
+//! The provider kit applies credit, redelivery and transactions. This crate declares queues, publishes and receives.
+//! The publisher has its own AMQP connection, because RabbitMQ stops reading from publishing connections during a
+//! resource alarm, which would also block acks.
 
-mod connection;
-mod context;
+mod connector;
 mod endpoint;
 mod error;
+mod link;
 mod message;
 mod names;
 mod publisher;
-mod router;
-mod source;
+mod receiver;
 mod topology;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{
-    Capability, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
-};
-use corriere_core::{Destination, Selector};
+use corriere_core::Destination;
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_provider_kit::{Context, Driver, register_driver};
 
-use self::connection::RabbitConnection;
+use self::connector::Connector;
 use self::endpoint::{Endpoint, SCHEME, TLS_SCHEME};
+use self::link::RabbitLink;
 
-/// The prefetch size of a listener's worker, which is also Spring AMQP's default. A quorum queue replicates each
-/// ack before it refills the window, so a much smaller size would limit the throughput of fast handlers.
-const DEFAULT_PREFETCH: u32 = 250;
-
-inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
-inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
-
-fn open(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(Arc::new(RabbitProvider(Endpoint::parse(scheme, address)?)))
-}
-
-#[derive(Debug)]
-struct RabbitProvider(Endpoint);
+register_driver!(SCHEME, |address| Endpoint::parse(SCHEME, address));
+register_driver!(TLS_SCHEME, |address| Endpoint::parse(TLS_SCHEME, address));
 
 #[async_trait]
-impl Provider for RabbitProvider {
-    fn check_destination(
-        &self,
-        destination: &Destination,
-        selector: Option<&Selector>,
-    ) -> Result<(), ProviderError> {
-        match selector {
-            Some(_) => Err(ProviderError::Unsupported(Capability::Selectors)),
-            None => names::check(destination),
-        }
+impl Driver for Endpoint {
+    type Link = RabbitLink;
+
+    const NAME: &'static str = "RabbitMQ";
+    const CAPABILITIES: &'static [Capability] = &[
+        Capability::Authentication,
+        Capability::DurableSubscriptions,
+        Capability::ExclusiveConsumers,
+        Capability::SharedSubscriptions,
+        Capability::TemporaryDestinations,
+        Capability::Wildcards,
+    ];
+    /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a much smaller size
+    /// would limit the throughput of fast handlers.
+    const PREFETCH: u32 = 250;
+
+    fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
+        names::check(destination)
     }
 
-    fn has_atomic_transactions(&self) -> bool {
-        false
-    }
-
-    fn fixed_prefetch(&self) -> Option<u32> {
-        Some(DEFAULT_PREFETCH)
-    }
-
-    async fn connect(
-        &self,
-        options: ConnectOptions,
-        sink: Arc<dyn DeliverySink>,
-    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        Ok(Arc::new(RabbitConnection::open(self.0.clone(), options, sink).await?))
+    async fn connect(&self, context: Arc<Context>) -> Result<RabbitLink, ProviderError> {
+        RabbitLink::open(Arc::new(Connector { endpoint: self.clone(), context })).await
     }
 }

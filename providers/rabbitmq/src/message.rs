@@ -1,16 +1,16 @@
 //! Converts between JMS messages and AMQP 0-9-1 messages.
 
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
-use corriere_core::provider::{Capability, Cause, ProviderError};
+use corriere_core::provider::ProviderError;
 use corriere_core::{
-    Body, Clock, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp, Value,
+    Body, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp, Value,
 };
 use lapin::BasicProperties;
 use lapin::types::generation::{gen_field_array, gen_field_table};
 use lapin::types::parsing::{parse_field_array, parse_field_table};
 use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
 
-use crate::error::{invalid_destination, rejected};
+use crate::error::rejected;
 use crate::names::{self, short};
 
 // The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one second.
@@ -19,6 +19,8 @@ const TIMESTAMP: &str = "x-jms-timestamp";
 const EXPIRATION: &str = "x-jms-expiration";
 /// The header in which a quorum queue reports how often a message was requeued.
 const DELIVERY_COUNT: &str = "x-delivery-count";
+/// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of `basic.nack`.
+const ACQUIRED_COUNT: &str = "x-acquired-count";
 
 /// The `x-jms-body` header value for a text message that has no `content_type` property. Such a message is
 /// published as `text/plain`, and this value tells the receiver not to expose that content type as a
@@ -29,7 +31,6 @@ const PERSISTENT: u8 = 2;
 /// The maximum total size of a message's properties. RabbitMQ closes the connection if the properties do not
 /// fit in one frame (128 KiB).
 const MAX_PROPERTY_BYTES: usize = 100 * 1024;
-const MAX_CAUSE_BYTES: usize = 4 * 1024;
 /// The longest time to live that RabbitMQ accepts: ten years.
 const MAX_TIME_TO_LIVE_MILLIS: u128 = 315_360_000_000;
 
@@ -41,20 +42,8 @@ pub(crate) struct Outgoing {
     pub(crate) body: Vec<u8>,
 }
 
-pub(crate) fn encode(message: &Message) -> Result<Outgoing, ProviderError> {
+pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Outgoing, ProviderError> {
     let headers = message.headers();
-    let destination =
-        headers.destination.clone().ok_or_else(|| rejected("the message has no destination"))?;
-    names::check(&destination)?;
-    if destination.is_wildcard() {
-        return Err(invalid_destination(&destination, "a message cannot be sent to a wildcard"));
-    }
-    if message.group_id().is_some() {
-        return Err(ProviderError::Unsupported(Capability::MessageGroups));
-    }
-    if message.properties().get("ActiveMQ.Retain").is_some() {
-        return Err(ProviderError::Unsupported(Capability::RetroactiveConsumers));
-    }
     if message.properties().size() > MAX_PROPERTY_BYTES {
         return Err(rejected("the message properties exceed 100 KiB"));
     }
@@ -100,7 +89,7 @@ pub(crate) fn encode(message: &Message) -> Result<Outgoing, ProviderError> {
         properties = properties.with_expiration(time_to_live.to_string().into());
         table.insert(EXPIRATION.into(), millis(expiration));
     }
-    Ok(Outgoing { destination, properties: properties.with_headers(table), body })
+    Ok(Outgoing { destination: destination.clone(), properties: properties.with_headers(table), body })
 }
 
 /// Converts a received message. The conversion cannot fail, because a malformed body becomes a bytes body.
@@ -115,7 +104,7 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     let mut message = Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
 
     for (name, value) in properties.headers().iter().flatten() {
-        if ![BODY_TYPE, TIMESTAMP, EXPIRATION, DELIVERY_COUNT].contains(&name.as_str())
+        if ![BODY_TYPE, TIMESTAMP, EXPIRATION, DELIVERY_COUNT, ACQUIRED_COUNT].contains(&name.as_str())
             && let Some(value) = decode_value(value)
         {
             message.properties_mut_unchecked().set_unchecked(name.as_str(), value);
@@ -149,35 +138,26 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
 /// Returns how many times RabbitMQ has requeued a redelivered message. Only quorum queues report this count.
 /// For other queue types, the result is 1.
 pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
-    number(properties, DELIVERY_COUNT).and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
+    let count = number(properties, DELIVERY_COUNT).max(number(properties, ACQUIRED_COUNT));
+    count.and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
 }
 
-/// Builds the dead letter for `message`, which has failed delivery `failures` times. Starts from the
-/// `original` AMQP properties, so that the dead letter retains the headers that JMS cannot represent.
+/// Encodes a dead letter. Starts from the `original` AMQP properties, so that the dead letter retains the headers
+/// that JMS cannot represent.
 pub(crate) fn dead_letter(
+    destination: &Destination,
     message: &Message,
     original: &BasicProperties,
-    cause: &Cause,
-    failures: u32,
 ) -> Result<Outgoing, ProviderError> {
-    let source =
-        message.headers().destination.as_ref().ok_or_else(|| rejected("the message has no destination"))?;
-    let name = format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
-    let destination = Destination::queue(&name).map_err(|error| rejected(error.to_string()))?;
-
     let mut table = original.headers().as_ref().map(|table| table.inner().clone()).unwrap_or_default();
     // RabbitMQ would send another copy to each queue in `CC`.
-    table.retain(|name, _| ![DELIVERY_COUNT, EXPIRATION, "CC", "dlqListener"].contains(&name.as_str()));
-    let reason = &cause.text[..cause.text.floor_char_boundary(MAX_CAUSE_BYTES)];
-    table.insert("dlqDeliveryFailureCause".into(), string(reason));
-    table.insert("dlqOriginalDestination".into(), string(&source.to_string()));
-    table.insert("dlqTime".into(), millis(Clock::system().now()));
-    table.insert("JMSXDeliveryCount".into(), AMQPValue::LongInt(failures.try_into().unwrap_or(i32::MAX)));
-    table.extend(cause.listener.as_deref().map(|listener| ("dlqListener".into(), string(listener))));
-    if let Some(expiration) = message.headers().expiration {
-        table.extend(
-            ["dlqOriginalExpiration", "originalExpiration"].map(|name| (name.into(), millis(expiration))),
-        );
+    table.retain(|name, _| {
+        ![DELIVERY_COUNT, ACQUIRED_COUNT, EXPIRATION, "CC", "dlqListener"].contains(&name.as_str())
+    });
+    for (name, value) in message.properties().iter() {
+        if name.starts_with("dlq") || ["JMSXDeliveryCount", "originalExpiration"].contains(&name) {
+            table.insert(ShortString::truncated(name), encode_value(value));
+        }
     }
 
     // The copy omits `expiration`, because dead letters do not expire, and `user_id`, which RabbitMQ accepts
@@ -192,7 +172,7 @@ pub(crate) fn dead_letter(
     properties = copy(properties, original.timestamp(), BasicProperties::with_timestamp);
     properties = copy(properties, original.kind(), BasicProperties::with_type);
     properties = copy(properties, original.app_id(), BasicProperties::with_app_id);
-    Ok(Outgoing { destination, properties, body: encode_body(message.body())?.1 })
+    Ok(Outgoing { destination: destination.clone(), properties, body: encode_body(message.body())?.1 })
 }
 
 fn copy<T: Clone>(
@@ -337,6 +317,25 @@ fn millis(time: Timestamp) -> AMQPValue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requeues_are_read_from_either_header() {
+        for headers in [
+            vec![(DELIVERY_COUNT, 3)],
+            vec![(ACQUIRED_COUNT, 3)],
+            vec![(DELIVERY_COUNT, 1), (ACQUIRED_COUNT, 3)],
+        ] {
+            let mut table = FieldTable::default();
+            for (name, count) in headers {
+                table.insert(name.into(), AMQPValue::LongLongInt(count));
+            }
+            let properties = BasicProperties::default().with_headers(table);
+            assert_eq!(requeue_count(&properties), 3);
+            assert!(
+                decode(Destination::queue("q").unwrap(), &properties, Vec::new()).properties().is_empty()
+            );
+        }
+    }
 
     #[test]
     fn malformed_body_is_delivered_as_bytes() {

@@ -1,10 +1,11 @@
 //! Maps JMS destinations and subscriptions to the names of RabbitMQ queues and exchanges.
 
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationKind};
+use corriere_provider_kit::invalid_destination;
 use lapin::types::{ShortString, is_sendable_short_string};
 
-use crate::error::{invalid_destination, rejected};
+use crate::error::rejected;
 
 /// The exchange for all topics. RabbitMQ's STOMP and MQTT plugins use the same exchange.
 pub(crate) const TOPIC_EXCHANGE: &str = "amq.topic";
@@ -17,23 +18,8 @@ const MAX_NAME_BYTES: usize = 245;
 /// Rejects a destination whose name or options request a feature that RabbitMQ lacks.
 pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
     let (name, is_topic) = (destination.name(), destination.is_topic());
-    let topic = if is_topic {
-        Some(name)
-    } else {
-        name.strip_prefix("Consumer.").and_then(|rest| Some(rest.split_once('.')?.1))
-    };
-    let reason = if topic.is_some_and(|topic| topic.starts_with("VirtualTopic.")) {
-        return Err(ProviderError::Unsupported(Capability::VirtualTopics));
-    } else if destination.is_composite() {
-        return Err(ProviderError::Unsupported(Capability::CompositeDestinations));
-    } else if destination.consumer_retroactive() {
-        return Err(ProviderError::Unsupported(Capability::RetroactiveConsumers));
-    } else if destination.consumer_exclusive() || destination.consumer_priority() != 0 {
-        "the RabbitMQ provider does not support exclusive consumers or consumer priorities"
-    } else if destination.is_wildcard() && !is_topic {
-        "the RabbitMQ provider does not support wildcards in queue names"
-    } else if is_topic && name.starts_with("ActiveMQ.Advisory.") {
-        "the RabbitMQ provider does not support advisory topics"
+    let reason = if is_topic && destination.consumer_exclusive() {
+        "the RabbitMQ provider does not support exclusive consumers of topics"
     } else if is_topic && name.split('.').any(|segment| segment == "#") {
         "RabbitMQ would treat `#` as a wildcard; use `>` for a wildcard"
     } else if name.len() > MAX_NAME_BYTES {

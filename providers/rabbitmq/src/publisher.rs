@@ -6,28 +6,21 @@ use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Batch, invalid_destination};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{Channel, Confirmation};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::context::Context;
-use crate::error::invalid_destination;
+use crate::connector::Connector;
 use crate::message::Outgoing;
 use crate::names::{TOPIC_EXCHANGE, routing_key};
 use crate::topology::Topology;
 
-/// The default for `jms.sendTimeout`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The minimum time to wait for a publisher confirm. Without this minimum, a short send timeout would also
-/// fail sends that RabbitMQ is not blocking.
-const MIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum timeout for a confirm, which keeps the deadline from overflowing.
-const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The delays between retries when RabbitMQ rejects the first message published to a queue. Their sum is long
 /// enough for a quorum queue to elect a leader.
@@ -40,29 +33,23 @@ const DIRECT_REPLY_PREFIX: &str = "amq.rabbitmq.reply-to";
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
 type Confirm = Option<lapin::Result<Confirmation>>;
-type Callback = Box<dyn FnOnce(Result<(), ProviderError>) + Send + Sync>;
+type ResultSender = oneshot::Sender<Result<(), ProviderError>>;
 
-/// A handle to the publishing task. The task ends when every handle is dropped and no confirm is outstanding.
-#[derive(Clone)]
-pub(crate) struct Publisher(mpsc::UnboundedSender<(Batch, Instant, Callback)>);
+/// A handle to the publishing task.
+pub(crate) struct Publisher(mpsc::UnboundedSender<Request>);
 
-/// Messages that are published together, with a single result for the whole batch.
-#[derive(Debug, Default)]
-pub(crate) struct Batch {
-    pub(crate) messages: Vec<Outgoing>,
-    pub(crate) timeout: Option<Duration>,
-    /// Whether the batch holds the sends of a transaction. Such a batch does not fail if it sends to a
-    /// deleted temporary queue.
-    pub(crate) is_transaction: bool,
+enum Request {
+    Publish(Batch<Outgoing>, ResultSender),
+    Close,
 }
 
 impl Publisher {
     /// Spawns the publisher's background task. The task connects to RabbitMQ when it receives the first
     /// batch.
-    pub(crate) fn start(context: &Arc<Context>) -> Self {
-        let (sender, batches) = mpsc::unbounded_channel();
+    pub(crate) fn start(connector: &Arc<Connector>) -> Self {
+        let (sender, requests) = mpsc::unbounded_channel();
         let task = Task {
-            context: Arc::clone(context),
+            connector: Arc::clone(connector),
             topology: None,
             channel: None,
             in_flight: FuturesOrdered::new(),
@@ -70,23 +57,26 @@ impl Publisher {
             returned: HashSet::new(),
             failure: None,
         };
-        context.spawn(Box::pin(task.run(batches)));
+        connector.context.spawn(Box::pin(task.run(requests)));
         Self(sender)
     }
 
-    /// Queues a non-empty batch. If the connection ends first, `on_result` is dropped without being called.
-    pub(crate) fn publish(
-        &self,
-        batch: Batch,
-        on_result: impl FnOnce(Result<(), ProviderError>) + Send + Sync + 'static,
-    ) {
-        let timeout = batch.timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        let _ = self.0.send((batch, Instant::now() + timeout, Box::new(on_result)));
+    /// Queues a batch, and returns its result. The channel closes if the connection ends first.
+    pub(crate) fn publish(&self, batch: Batch<Outgoing>) -> oneshot::Receiver<Result<(), ProviderError>> {
+        let (sender, result) = oneshot::channel();
+        let _ = self.0.send(Request::Publish(batch, sender));
+        result
+    }
+
+    /// Closes the publisher's AMQP connection.
+    pub(crate) async fn close(&self) {
+        let _ = self.0.send(Request::Close);
+        self.0.closed().await;
     }
 }
 
 struct Task {
-    context: Arc<Context>,
+    connector: Arc<Connector>,
     topology: Option<Topology>,
     channel: Option<Arc<Channel>>,
     /// The unconfirmed messages. `lapin` queues a message when its future is first polled, which happens in order.
@@ -106,18 +96,20 @@ struct Outcome {
     id: Option<ShortString>,
     is_transaction: bool,
     confirm: Confirm,
-    /// The callback of the batch, if this message is the last of its batch.
-    on_result: Option<Callback>,
+    /// The channel for the result of the batch, if this message is the last of its batch.
+    on_result: Option<ResultSender>,
 }
 
 impl Task {
-    async fn run(mut self, mut batches: mpsc::UnboundedReceiver<(Batch, Instant, Callback)>) {
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
         loop {
             tokio::select! {
                 biased;
                 Some(outcome) = self.in_flight.next() => self.complete(outcome),
-                Some((batch, deadline, on_result)) = batches.recv() => self.start(batch, deadline, on_result).await,
-                else => break,
+                request = requests.recv() => match request {
+                    Some(Request::Publish(batch, on_result)) => self.start(batch, on_result).await,
+                    Some(Request::Close) | None => break,
+                },
             }
         }
         if let Some(topology) = &self.topology {
@@ -125,15 +117,15 @@ impl Task {
         }
     }
 
-    async fn start(&mut self, batch: Batch, deadline: Instant, on_result: Callback) {
-        let Batch { messages, is_transaction, .. } = batch;
+    async fn start(&mut self, batch: Batch<Outgoing>, on_result: ResultSender) {
+        let Batch { records: messages, deadline, is_transaction, .. } = batch;
         if self.channel.is_none() {
             // Messages on a new channel could overtake the messages on the previous channel.
             self.complete_all().await;
         }
         let mut channel = match self.prepare(&messages, deadline).await {
             Ok(channel) => channel,
-            Err(error) => return on_result(Err(error)),
+            Err(error) => return drop(on_result.send(Err(error))),
         };
         let (count, mut on_result) = (messages.len(), Some(on_result));
         for (index, message) in messages.into_iter().enumerate() {
@@ -189,13 +181,13 @@ impl Task {
         messages: &[Outgoing],
         deadline: Instant,
     ) -> Result<Arc<Channel>, ProviderError> {
-        let context = &self.context;
+        let connector = &self.connector;
         let topology = match &mut self.topology {
             Some(topology) => topology,
-            none => match context.connect("publisher").await {
+            none => match connector.connect("publisher").await {
                 Ok(connection) => none.insert(Topology::new(connection)),
                 Err(error) => {
-                    context.fail(&error.to_string());
+                    connector.context.fail(&error.to_string());
                     return Err(ProviderError::ConnectionLost);
                 }
             },
@@ -207,7 +199,7 @@ impl Task {
             }
             for Outgoing { destination, .. } in messages {
                 if !destination.is_topic() && !destination.is_temporary() {
-                    topology.ensure_queue(&routing_key(destination)).await?;
+                    topology.ensure_queue(destination).await?;
                 }
             }
             if let Some(channel) = self.channel.as_ref().filter(|channel| channel.status().connected()) {
@@ -222,7 +214,7 @@ impl Task {
             let reason = "RabbitMQ did not accept the message within the send timeout; check its memory and disk alarms";
             return Err(exhausted(destination, properties.message_id().as_ref(), reason));
         };
-        result.map_err(|error: lapin::Error| context.report(&error))
+        result.map_err(|error: lapin::Error| connector.report(&error))
     }
 
     async fn complete_all(&mut self) {
@@ -237,7 +229,7 @@ impl Task {
             self.failure.get_or_insert(error);
         }
         if let Some(on_result) = on_result {
-            on_result(self.failure.take().map_or(Ok(()), Err));
+            let _ = on_result.send(self.failure.take().map_or(Ok(()), Err));
         }
     }
 
@@ -252,7 +244,7 @@ impl Task {
                 "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(exhausted(&destination, id.as_ref(), reason));
         };
-        let confirm = confirm.map_err(|error| self.context.report(&error))?;
+        let confirm = confirm.map_err(|error| self.connector.report(&error))?;
         let is_accepted = confirm.is_ack();
         if let Some(returned) = confirm.take_message() {
             self.returned.insert((returned.routing_key.clone(), returned.properties.message_id().clone()));

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use crate::error::{ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, reply};
-use crate::names::{TOPIC_EXCHANGE, binding_key};
+use crate::names::{TOPIC_EXCHANGE, binding_key, routing_key};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
@@ -51,11 +51,16 @@ impl Topology {
     }
 
     /// Creates a quorum queue unless the queue exists. An existing queue keeps its type and arguments.
-    pub(crate) async fn ensure_queue(&mut self, queue: &ShortString) -> Result<Origin> {
+    pub(crate) async fn ensure_queue(&mut self, destination: &Destination) -> Result<Origin> {
+        let queue = &routing_key(destination);
         if let Some(origin) = self.declared.get(queue) {
             return Ok(*origin);
         }
-        let origin = match self.declare_quorum(queue, FieldTable::default()).await {
+        let mut arguments = FieldTable::default();
+        if destination.consumer_exclusive() {
+            arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        }
+        let origin = match self.declare_quorum(queue, arguments).await {
             Ok(()) => Origin::Provider,
             Err(error) => match reply(&error) {
                 // The queue is the exclusive reply queue of a third-party client.

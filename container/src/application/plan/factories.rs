@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use corriere_core::broker_url::split_options;
+use corriere_core::broker_url::{partition_options, split_options};
 use corriere_core::error::UrlError;
 use corriere_core::provider::{ProviderScheme, provider_for};
 use corriere_core::url_option::UrlOptionError;
@@ -92,7 +92,8 @@ pub(crate) fn factories(
         let result = match inputs.url {
             Some(override_url) => {
                 let separator = if override_url.contains('?') { '&' } else { '?' };
-                let options = match split_options(url).1 {
+                // The options of the replaced provider do not apply.
+                let options = match partition_options(url).0.as_str() {
                     "" => String::new(),
                     options => format!("{separator}{options}"),
                 };
@@ -103,7 +104,13 @@ pub(crate) fn factories(
         match result {
             Ok(factory) => {
                 let brokers = if inputs.url.is_some() { &[] } else { factory.broker_urls() };
-                let checked = brokers.iter().try_for_each(|url| check_address(url, &table.url.location));
+                let query = match partition_options(url).1.as_str() {
+                    "" => String::new(),
+                    options => format!("?{options}"),
+                };
+                let checked = brokers
+                    .iter()
+                    .try_for_each(|url| check_address(&format!("{url}{query}"), &table.url.location));
                 match checked {
                     Ok(()) => factories.push(NamedFactory {
                         name: name.to_owned(),

@@ -50,6 +50,7 @@ impl Peer {
             Capability::RetroactiveConsumers,
             Capability::Selectors,
             Capability::MessageGroups,
+            Capability::ExclusiveConsumers,
             Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::DurableSubscriptions,

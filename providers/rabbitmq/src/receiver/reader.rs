@@ -31,10 +31,9 @@ use crate::error::{RESOURCE_LOCKED, reply};
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The identity of an unacknowledged delivery. Tags are ordered by arrival.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The identity of an unacknowledged delivery.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Tag {
-    pub(super) arrival: u64,
     is_pulled: bool,
     delivery_tag: u64,
 }
@@ -47,7 +46,7 @@ pub(super) enum Fetched {
     SingleActiveConsumer,
 }
 
-pub(crate) struct QueueReader {
+pub(super) struct QueueReader {
     window_channel: QueueChannel,
     window: Window,
     pull_channel: QueueChannel,
@@ -56,7 +55,6 @@ pub(crate) struct QueueReader {
     /// The consumers on the pull channel that have received their message, by its delivery tag.
     served: HashMap<u64, Consumer>,
     is_single_active: bool,
-    received: u64,
 }
 
 /// The consumers of the window channel.
@@ -72,7 +70,7 @@ struct Window {
 }
 
 impl QueueReader {
-    pub(crate) fn new(connection: &Arc<Connection>, queue: &ShortString, is_exclusive: bool) -> Self {
+    pub(super) fn new(connection: &Arc<Connection>, queue: &ShortString, is_exclusive: bool) -> Self {
         Self {
             window_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             window: Window::default(),
@@ -80,7 +78,6 @@ impl QueueReader {
             waiting: None,
             served: HashMap::new(),
             is_single_active: false,
-            received: 0,
         }
     }
 
@@ -102,11 +99,6 @@ impl QueueReader {
     /// Returns `true` if RabbitMQ may be holding acks back. [`Self::release`] and [`Self::close`] make it send them.
     pub(super) fn may_hold_acks(&self) -> bool {
         self.window_channel.may_hold_acks() || self.pull_channel.may_hold_acks()
-    }
-
-    /// Returns the number of messages that the reader has received.
-    pub(super) fn received(&self) -> u64 {
-        self.received
     }
 
     /// Waits for the next delivery to a consumer. Cancel safe.
@@ -133,12 +125,7 @@ impl QueueReader {
             self.window_channel.record(&delivery);
             self.window.unacked += 1;
         }
-        Ok(self.tag(is_pulled, delivery))
-    }
-
-    fn tag(&mut self, is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {
-        self.received += 1;
-        (Tag { arrival: self.received, is_pulled, delivery_tag: delivery.delivery_tag }, delivery)
+        Ok(tagged(is_pulled, delivery))
     }
 
     /// Enlarges the prefetch window by `prefetch` messages.
@@ -156,7 +143,7 @@ impl QueueReader {
     pub(super) async fn get(&mut self) -> Result<Fetched> {
         if !self.is_single_active {
             match self.pull_channel.get().await {
-                Ok(Some(delivery)) => return Ok(Fetched::Message(Box::new(self.tag(true, delivery)))),
+                Ok(Some(delivery)) => return Ok(Fetched::Message(Box::new(tagged(true, delivery)))),
                 Ok(None) => return Ok(Fetched::Empty),
                 Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => return Err(error),
                 // RabbitMQ has closed the channel. It had no messages, because this was its first request.
@@ -284,7 +271,7 @@ impl QueueReader {
         for consumer in take(&mut self.window).consumers {
             unread.extend(self.window_channel.cancel(consumer).await?);
         }
-        Ok(unread.into_iter().map(|delivery| self.tag(false, delivery)).collect())
+        Ok(unread.into_iter().map(|delivery| tagged(false, delivery)).collect())
     }
 
     /// Cancels the consumers that received `tags`, so that settling these messages does not fetch more.
@@ -310,6 +297,10 @@ impl QueueReader {
         self.window_channel.delete_queue(topic).await?;
         self.window_channel.close().await
     }
+}
+
+fn tagged(is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {
+    (Tag { is_pulled, delivery_tag: delivery.delivery_tag }, delivery)
 }
 
 /// Returns the delivery tags of the pull channel and those of the window channel.

@@ -16,64 +16,70 @@ use tokio::sync::mpsc;
 
 use self::subscriptions::Subscriptions;
 use crate::context::Context;
-use crate::error::rejected;
-use crate::message::Outgoing;
-use crate::publisher::{Batch, Publisher};
+use crate::driver::Link;
+use crate::publisher::{Outgoing, Publisher};
 use crate::source::Source;
 
 /// The default for `jms.closeTimeout`.
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-#[derive(Debug)]
-pub(crate) enum Request {
-    Send { message: Box<Outgoing>, timeout: Option<Duration>, confirmer: Confirmer },
-    TransactedSend { message: Box<Outgoing>, timeout: Option<Duration>, transaction: TransactionId },
+pub(crate) enum Request<R> {
+    Send { message: Outgoing<R>, timeout: Option<Duration>, confirmer: Confirmer },
+    TransactedSend { message: Outgoing<R>, timeout: Option<Duration>, transaction: TransactionId },
     Command(Command, Confirmer),
 }
 
-pub(crate) struct Router {
+pub(crate) struct Router<L: Link> {
     context: Arc<Context>,
-    publisher: Publisher,
-    subscriptions: Subscriptions,
-    transactions: HashMap<TransactionId, Transaction>,
+    link: Arc<L>,
+    publisher: Arc<Publisher<L::Record>>,
+    subscriptions: Subscriptions<L>,
+    transactions: HashMap<TransactionId, Transaction<L::Record>>,
 }
 
-/// The sends and acks of a transaction, which RabbitMQ does not see before the commit.
-#[derive(Default)]
-struct Transaction {
-    sends: Batch,
+/// The sends and acks of a transaction, which the broker does not see before the commit.
+struct Transaction<R> {
+    sends: Vec<Outgoing<R>>,
+    /// The longest timeout of the sends.
+    timeout: Option<Duration>,
     acks: Vec<Ack>,
 }
 
-impl Router {
-    pub(crate) async fn connect(context: Arc<Context>) -> Result<Self, ProviderError> {
-        let subscriptions = Subscriptions::connect(Arc::clone(&context)).await?;
-        Ok(Self {
-            publisher: Publisher::start(&context),
-            context,
-            subscriptions,
+impl<R> Default for Transaction<R> {
+    fn default() -> Self {
+        Self { sends: Vec::new(), timeout: None, acks: Vec::new() }
+    }
+}
+
+impl<L: Link> Router<L> {
+    pub(crate) fn new(context: &Arc<Context>, link: &Arc<L>) -> Self {
+        Self {
+            context: Arc::clone(context),
+            link: Arc::clone(link),
+            publisher: Arc::new(Publisher::start(context, link)),
+            subscriptions: Subscriptions::new(context, link),
             transactions: HashMap::new(),
-        })
+        }
     }
 
-    pub(crate) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
+    pub(crate) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request<L::Record>>) {
         loop {
             let request = tokio::select! {
                 // A command must see the removals that completed before the command was submitted.
                 biased;
-                () = self.subscriptions.remove_finished() => continue,
+                () = self.subscriptions.apply_next_report() => continue,
                 request = requests.recv() => request,
             };
             match request {
                 Some(Request::Send { message, timeout, confirmer }) => {
-                    let batch = Batch { messages: vec![*message], timeout, is_transaction: false };
-                    self.publisher
-                        .publish(batch, |result| confirmer.confirm(result.map(|()| Confirmation::Done)));
+                    self.publisher.publish(vec![message], timeout, false, |result| {
+                        confirmer.confirm(result.map(|()| Confirmation::Done));
+                    });
                 }
                 Some(Request::TransactedSend { message, timeout, transaction }) => {
-                    let sends = &mut self.transactions.entry(transaction).or_default().sends;
-                    sends.messages.push(*message);
-                    sends.timeout = sends.timeout.max(timeout);
+                    let transaction = self.transactions.entry(transaction).or_default();
+                    transaction.sends.push(message);
+                    transaction.timeout = transaction.timeout.max(timeout);
                 }
                 Some(Request::Command(Command::Close, confirmer)) => {
                     return confirmer.confirm(self.close().await);
@@ -86,7 +92,7 @@ impl Router {
 
     async fn execute(&mut self, command: Command, confirmer: Confirmer) {
         let result = match command {
-            // Sessions and producers have no counterpart in RabbitMQ.
+            // Sessions and producers have no counterpart at the broker.
             Command::OpenSession { .. }
             | Command::OpenProducer { .. }
             | Command::CloseProducer { .. }
@@ -130,8 +136,10 @@ impl Router {
                 Ok(())
             }
             Command::CreateTemporary { destination } => {
-                let result = self.subscriptions.create_temporary(&destination).await;
-                return confirmer.confirm(result.map(|()| Confirmation::Created(destination)));
+                match self.subscriptions.create_temporary(destination).await {
+                    Ok(created) => return confirmer.confirm(Ok(Confirmation::Created(created))),
+                    Err(error) => Err(error),
+                }
             }
             Command::DeleteTemporary { destination } => {
                 self.subscriptions.delete_temporary(&destination).await
@@ -149,39 +157,46 @@ impl Router {
             Command::Begin { .. } | Command::Recover => {
                 Err(ProviderError::Unsupported(Capability::DistributedTransactions))
             }
-            other => Err(rejected(format!("the provider does not support {other:?}"))),
+            other => Err(self.context.rejected(format!("the provider does not support {other:?}"))),
         };
+        if let Err(error) = &result {
+            self.context.observe(error);
+        }
         confirmer.confirm(result.map(|()| Confirmation::Done));
     }
 
     /// Publishes the transaction's messages, waits for their confirms and only then sends its acks. A failure
     /// between these steps can duplicate messages but cannot lose them.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
-        let Transaction { sends, acks } = self.transactions.remove(&id).unwrap_or_default();
+        let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
         let acks = acks
             .into_iter()
             .filter_map(|ack| {
                 Some((self.subscriptions.source(ack.subscription)?.clone(), Command::Acknowledge(ack)))
             })
             .collect();
-        if sends.messages.is_empty() {
-            return submit_all(acks, confirmer);
-        }
-        self.publisher.publish(Batch { is_transaction: true, ..sends }, move |result| match result {
+        let broker = self.context.broker;
+        self.publisher.publish(sends, timeout, true, move |result| match result {
             Ok(()) => submit_all(acks, confirmer),
             Err(error) if error.ends_connection() => confirmer.confirm(Err(error)),
             Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
                 transaction: id.to_string(),
-                reason: format!("{error}; RabbitMQ may have accepted other messages of the transaction"),
+                reason: format!("{error}; {broker} may have accepted other messages of the transaction"),
                 is_full: error.is_full(),
             })),
         });
     }
 
     async fn close(self) -> Result<Confirmation, ProviderError> {
-        drop(self.publisher);
-        let timeout = self.context.options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
-        let closed = tokio::time::timeout(timeout, self.subscriptions.close()).await;
+        let Self { context, link, publisher, subscriptions, .. } = self;
+        // The tasks finish their work when their handles are gone.
+        drop((publisher, subscriptions));
+        let timeout = context.options().close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
+        let closing = async {
+            context.finish_tasks().await;
+            link.close().await;
+        };
+        let closed = tokio::time::timeout(timeout, closing).await;
         closed.map(|()| Confirmation::Done).map_err(|_| ProviderError::ConnectionLost)
     }
 }

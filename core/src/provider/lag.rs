@@ -1,0 +1,58 @@
+//! The consumer lag that providers measure, collected for the metrics of the whole process.
+
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use super::SubscriptionKind;
+use crate::destination::Destination;
+
+static GAUGES: Mutex<Vec<Weak<Gauge>>> = Mutex::new(Vec::new());
+
+/// The number of messages that wait at the broker for one queue or subscription. Applications publish it as
+/// `corriere_consumer_lag_messages`. Clones share the value.
+#[derive(Clone, Debug)]
+pub struct LagGauge(Arc<Gauge>);
+
+#[derive(Debug)]
+struct Gauge {
+    destination: Destination,
+    subscription: Arc<str>,
+    messages: Mutex<Option<u64>>,
+}
+
+impl LagGauge {
+    /// Creates a gauge that is listed from its first value until its last clone is dropped.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn register(destination: &Destination, kind: &SubscriptionKind) -> Self {
+        let subscription = kind.name().cloned().unwrap_or_default();
+        let gauge =
+            Arc::new(Gauge { destination: destination.clone(), subscription, messages: Mutex::new(None) });
+        // Each temporary name would add a series that a metrics recorder cannot remove.
+        if !destination.is_temporary() {
+            let mut gauges = GAUGES.lock();
+            gauges.retain(|gauge| gauge.strong_count() > 0);
+            gauges.push(Arc::downgrade(&gauge));
+        }
+        Self(gauge)
+    }
+
+    /// Records the latest measurement.
+    pub fn set(&self, messages: u64) {
+        *self.0.messages.lock() = Some(messages);
+    }
+
+    /// Returns the destination, the subscription name and the value of each gauge.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all() -> Vec<(Destination, Arc<str>, u64)> {
+        let mut values = Vec::new();
+        for gauge in GAUGES.lock().iter().filter_map(Weak::upgrade) {
+            if let Some(messages) = *gauge.messages.lock() {
+                values.push((gauge.destination.clone(), Arc::clone(&gauge.subscription), messages));
+            }
+        }
+        values
+    }
+}

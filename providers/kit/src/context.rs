@@ -1,0 +1,133 @@
+//! The state that the tasks of a provider connection share.
+
+use std::sync::Arc;
+
+use corriere_core::panic::catch_panic;
+use corriere_core::provider::{
+    ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, SHARED_CLIENT_ID, SubscriptionKind,
+};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// A provider's view of the connection that it serves.
+#[derive(Debug)]
+pub struct Context {
+    /// The broker's name in errors and logs.
+    pub(crate) broker: &'static str,
+    options: ConnectOptions,
+    /// The sink, or `None` after the connection has ended. The lock serialises the calls to the sink.
+    sink: Mutex<Option<Arc<dyn DeliverySink>>>,
+    /// The token that is cancelled when a graceful close begins.
+    closing: CancellationToken,
+    /// The token that is cancelled when the connection has ended. Cancellation aborts every task.
+    pub(crate) ended: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Context {
+    pub(crate) fn new(
+        broker: &'static str,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Arc<Self> {
+        let (closing, ended, tasks) = Default::default();
+        Arc::new(Self { broker, options, sink: Mutex::new(Some(sink)), closing, ended, tasks })
+    }
+
+    /// Returns the connection's id, client id, credentials and TLS files.
+    #[must_use]
+    pub fn options(&self) -> &ConnectOptions {
+        &self.options
+    }
+
+    /// Returns `true` once the application has begun to close the connection.
+    #[must_use]
+    pub fn is_closing(&self) -> bool {
+        self.closing.is_cancelled()
+    }
+
+    /// Spawns a background task that is aborted when the connection ends. If it panics, the connection fails.
+    pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        let context = Arc::clone(self);
+        let task = Box::pin(task);
+        tokio::spawn(async move {
+            if let Some(Err(panic)) = context.ended.run_until_cancelled(catch_panic(|| task)).await {
+                context.fail(&format!("the provider panicked: {panic}"));
+            }
+        });
+    }
+
+    /// Spawns a task that a graceful close waits for.
+    pub(crate) fn spawn_tracked(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(self.tasks.track_future(task));
+    }
+
+    /// Begins a graceful close and waits until the spawned tasks have finished.
+    pub(crate) async fn finish_tasks(&self) {
+        self.closing.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    pub(crate) fn deliver(&self, batch: Vec<Dispatch>) {
+        if !batch.is_empty()
+            && let Some(sink) = &*self.sink.lock()
+        {
+            sink.deliver(batch);
+        }
+    }
+
+    pub(crate) fn notify(&self, event: Event) {
+        if let Some(sink) = &*self.sink.lock() {
+            sink.notify(event);
+        }
+    }
+
+    /// Ends the connection if `error` says that it is lost.
+    pub(crate) fn observe(&self, error: &ProviderError) {
+        if error.ends_connection() {
+            self.fail(&error.to_string());
+        }
+    }
+
+    /// Ends the connection, logs `reason` and fails the pending operations. The application's listeners are not
+    /// ready until they have opened a new connection.
+    pub fn fail(&self, reason: &str) {
+        let mut sink = self.sink.lock();
+        if let Some(sink) = sink.take()
+            && !self.ended.is_cancelled()
+        {
+            tracing::warn!(reason, "connection to {} lost", self.broker);
+            sink.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+        }
+        self.ended.cancel();
+    }
+
+    /// Creates the error for a subscription that `holder`, such as `a consumer`, is using.
+    #[must_use]
+    pub fn subscription_in_use(&self, kind: &SubscriptionKind, holder: &str) -> ProviderError {
+        let (name, client_id) = self.describe(kind);
+        ProviderError::SubscriptionInUse { name, client_id, holder: holder.to_owned() }
+    }
+
+    /// Creates the error for a subscription that does not exist.
+    #[must_use]
+    pub fn unknown_subscription(&self, kind: &SubscriptionKind) -> ProviderError {
+        let (name, client_id) = self.describe(kind);
+        ProviderError::UnknownSubscription { name, client_id, nearest: None }
+    }
+
+    pub(crate) fn rejected(&self, reason: impl Into<String>) -> ProviderError {
+        ProviderError::Remote { exception: self.broker.to_owned(), reason: reason.into() }
+    }
+
+    /// Returns the name and the client id of a subscription, for error messages.
+    fn describe(&self, kind: &SubscriptionKind) -> (String, String) {
+        let client_id = match self.options.client_id.as_deref() {
+            Some(client_id) if !kind.is_shared() => client_id,
+            _ => SHARED_CLIENT_ID,
+        };
+        (kind.name().map(ToString::to_string).unwrap_or_default(), client_id.to_owned())
+    }
+}

@@ -1,0 +1,80 @@
+//! Turns a driver into the provider of a URL scheme.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
+use corriere_core::{Destination, Selector};
+use percent_encoding::percent_decode_str;
+
+use crate::checks;
+use crate::connection::Connection;
+use crate::driver::Driver;
+
+/// Registers a driver for a URL scheme: `register_driver!("acme", AcmeDriver::parse)`.
+///
+/// The function has the type `fn(&str) -> Result<impl Driver, ProviderError>`, and must not do I/O. Its argument is
+/// the URL after `acme://`, with only the options whose names start with `acme.`. It must reject unknown options.
+#[macro_export]
+macro_rules! register_driver {
+    ($scheme:expr, $parse:expr) => {
+        $crate::__private::inventory::submit! {
+            $crate::__private::ProviderScheme {
+                scheme: $scheme,
+                open: |address| {
+                    let parse: fn(&str) -> ::core::result::Result<_, _> = $parse;
+                    parse(address.trim_start_matches("//")).map($crate::provider)
+                },
+            }
+        }
+    };
+}
+
+/// Implements the provider SPI with `driver`.
+#[must_use]
+pub fn provider<D: Driver>(driver: D) -> Arc<dyn Provider> {
+    Arc::new(KitProvider(Arc::new(driver)))
+}
+
+/// Splits a driver's address from its options, and percent-decodes their values. The names keep their prefix.
+/// Values can be secrets, so errors should quote only the first part of the result.
+#[must_use]
+pub fn split_options(address: &str) -> (&str, Vec<(String, String)>) {
+    let (address, query) = address.split_once('?').unwrap_or((address, ""));
+    let mut options = Vec::new();
+    for option in query.split('&').filter(|option| !option.is_empty()) {
+        let (name, value) = option.split_once('=').unwrap_or((option, ""));
+        options.push((name.to_owned(), percent_decode_str(value).decode_utf8_lossy().into_owned()));
+    }
+    (address, options)
+}
+
+#[derive(Debug)]
+struct KitProvider<D>(Arc<D>);
+
+#[async_trait]
+impl<D: Driver> Provider for KitProvider<D> {
+    fn check_destination(
+        &self,
+        destination: &Destination,
+        selector: Option<&Selector>,
+    ) -> Result<(), ProviderError> {
+        checks::destination(&*self.0, destination, selector)
+    }
+
+    fn has_atomic_transactions(&self) -> bool {
+        false
+    }
+
+    fn fixed_prefetch(&self) -> Option<u32> {
+        Some(D::PREFETCH)
+    }
+
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        Ok(Arc::new(Connection::open(Arc::clone(&self.0), options, sink).await?))
+    }
+}

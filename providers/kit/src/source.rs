@@ -1,0 +1,366 @@
+//! Consumes one queue or subscription on behalf of all of its local consumers.
+//!
+//! Many brokers count every requeue as a delivery, even if the message was only prefetched. The local consumers
+//! therefore share one [`Receiver`], so that messages move between the workers of a listener without a requeue.
+
+use std::future::ready;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::{
+    Command, Confirmation, Confirmer, Event, ProviderError, Receipt, Subscribe, SubscriptionKind,
+};
+use corriere_core::{Destination, DiscardReason, SubscriptionId};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::task::coop::consume_budget;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::Context;
+use crate::dead_letter;
+use crate::driver::{Link, Receiver};
+use crate::publisher::{Outgoing, Publisher};
+use crate::subscription::Subscription;
+use crate::window::Window;
+
+/// How long the source keeps messages that no local consumer needs. The delay lets a closed consumer's handler
+/// finish, and lets a worker reopen its consumer without a requeue.
+const SURPLUS_LINGER: Duration = Duration::from_secs(5);
+const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+type Commands = mpsc::UnboundedReceiver<(Command, Confirmer)>;
+type WindowOf<L> = Window<<<L as Link>::Receiver as Receiver>::Tag>;
+
+/// What a source consumes. Consumers with the same key share a source.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) enum SourceKey {
+    Queue(Destination),
+    Named(SubscriptionKind),
+    Private(SubscriptionId),
+}
+
+impl SourceKey {
+    pub(crate) fn of(subscribe: &Subscribe) -> Self {
+        if subscribe.kind.name().is_some() {
+            Self::Named(subscribe.kind.clone())
+        } else if subscribe.destination.is_topic() {
+            Self::Private(subscribe.subscription)
+        } else {
+            Self::Queue(subscribe.destination.clone())
+        }
+    }
+}
+
+/// A message from a source to the router.
+pub(crate) enum Report {
+    /// The consumer is closed and has no unsettled messages.
+    Finished(SubscriptionId),
+    /// The source has no consumers and no other reason to run.
+    Idle(SourceKey),
+}
+
+/// A handle to the task that owns a receiver. The task closes it when all handles have been dropped.
+#[derive(Clone)]
+pub(crate) struct Source {
+    commands: mpsc::UnboundedSender<(Command, Confirmer)>,
+    ended: CancellationToken,
+}
+
+pub(crate) struct SourceConfig<L: Link> {
+    pub(crate) context: Arc<Context>,
+    pub(crate) link: Arc<L>,
+    pub(crate) publisher: Arc<Publisher<L::Record>>,
+    pub(crate) reports: mpsc::UnboundedSender<Report>,
+    pub(crate) key: SourceKey,
+    pub(crate) subscription: Subscription,
+}
+
+impl Source {
+    pub(crate) fn start<L: Link>(
+        config: SourceConfig<L>,
+        receiver: L::Receiver,
+        window: WindowOf<L>,
+    ) -> Self {
+        let (sender, mut commands) = mpsc::unbounded_channel();
+        let context = Arc::clone(&config.context);
+        let mut task = Task {
+            config,
+            receiver,
+            window,
+            confirmers: Vec::new(),
+            finished: Vec::new(),
+            dead_letters: JoinSet::new(),
+            stopping: CancellationToken::new(),
+            release_at: None,
+            extend_at: None,
+        };
+        let ended = CancellationToken::new();
+        let guard = ended.clone().drop_guard();
+        context.spawn_tracked(async move {
+            match task.run(&mut commands).await {
+                Ok(()) => task.close().await,
+                Err(error) => task.fail(error, commands).await,
+            }
+            drop(task);
+            drop(guard);
+        });
+        Self { commands: sender, ended }
+    }
+
+    pub(crate) fn submit(&self, command: Command, confirmer: Confirmer) {
+        // If the task has ended, the dropped confirmer fails the receipt.
+        let _ = self.commands.send((command, confirmer));
+    }
+
+    /// Drops this handle, and returns a token that is cancelled when the task has ended.
+    pub(crate) fn stop(self) -> CancellationToken {
+        self.ended
+    }
+}
+
+/// The result of one attempt to publish the dead letter of the message with this arrival number.
+enum DeadLetterOutcome {
+    Done(u64),
+    Retry(u64),
+    /// The source is stopping, and returns the original to the broker.
+    Abandoned,
+}
+
+struct Task<L: Link> {
+    config: SourceConfig<L>,
+    receiver: L::Receiver,
+    window: WindowOf<L>,
+    /// The confirmers of the commands that will take effect at the next `flush`.
+    confirmers: Vec<Confirmer>,
+    /// The finished consumers that have not been reported yet.
+    finished: Vec<SubscriptionId>,
+    dead_letters: JoinSet<DeadLetterOutcome>,
+    /// The token that is cancelled when no more commands can arrive.
+    stopping: CancellationToken,
+    /// The time at which to release what the local consumers do not need. Set only while there is a surplus.
+    release_at: Option<Instant>,
+    /// The time at which to extend the acknowledgement timeouts. Set only while the window has messages.
+    extend_at: Option<Instant>,
+}
+
+impl<L: Link> Task<L> {
+    async fn run(&mut self, commands: &mut Commands) -> Result<(), ProviderError> {
+        // Without its first consumer, the source would release whatever arrives.
+        let Some(first) = commands.recv().await else { return Ok(()) };
+        self.execute(first).await?;
+        loop {
+            self.flush().await?;
+            let is_open = !self.stopping.is_cancelled();
+            let has_work = self.window.backlog.has_work();
+            if !is_open && !has_work && self.dead_letters.is_empty() {
+                return Ok(());
+            }
+            let wakeup =
+                [self.window.next_wakeup(), self.release_at, self.extend_at].into_iter().flatten().min();
+            tokio::select! {
+                request = commands.recv(), if is_open => match request {
+                    Some(request) => self.execute(request).await?,
+                    None => self.stopping.cancel(),
+                },
+                result = self.receiver.receive(&mut self.window), if is_open => result?,
+                () = ready(()), if has_work => {}
+                Some(outcome) = self.dead_letters.join_next() => match outcome {
+                    Ok(DeadLetterOutcome::Done(arrival)) => self.window.backlog.finish_dead_letter(arrival),
+                    Ok(DeadLetterOutcome::Retry(arrival)) => self.publish_dead_letter(arrival),
+                    Ok(DeadLetterOutcome::Abandoned) => {}
+                    Err(_) => return Err(ProviderError::ConnectionLost),
+                },
+                () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => {}
+            }
+            // A receiver that is always ready must not starve the runtime's other tasks.
+            consume_budget().await;
+            for _ in 0..commands.len() {
+                let Ok(request) = commands.try_recv() else { break };
+                self.execute(request).await?;
+            }
+        }
+    }
+
+    async fn close(&mut self) {
+        let unsettled = self.window.take_all();
+        if let Err(error) = self.receiver.close(unsettled).await
+            && (error.ends_connection() || self.window.has_received())
+        {
+            self.config.context.fail(&error.to_string());
+        }
+    }
+
+    async fn fail(&mut self, error: ProviderError, mut commands: Commands) {
+        if error.ends_connection() || self.window.has_received() {
+            // The broker will redeliver the receiver's messages, so the client must discard its deliveries.
+            return self.config.context.fail(&error.to_string());
+        }
+        // The broker rejected the consumer, for example because of a missing permission. Reconnecting would not help.
+        for subscription in self.window.subscriptions() {
+            self.finished.push(subscription);
+            self.config.context.notify(Event::SubscriptionEnded { subscription, error: error.clone() });
+        }
+        loop {
+            self.report(true);
+            for confirmer in self.confirmers.drain(..) {
+                confirmer.confirm(Err(error.clone()));
+            }
+            let Some((command, confirmer)) = commands.recv().await else { break };
+            if let Command::OpenSubscription(subscribe) = command {
+                self.finished.push(subscribe.subscription);
+            }
+            self.confirmers.push(confirmer);
+        }
+        // The consumers already have the cause of the failure.
+        let _ = self.receiver.close(Vec::new()).await;
+    }
+
+    async fn execute(&mut self, (command, confirmer): (Command, Confirmer)) -> Result<(), ProviderError> {
+        self.confirmers.push(confirmer);
+        if matches!(command, Command::Drain { .. }) {
+            self.settle().await?;
+            if self.window.has_demand() {
+                self.receiver.drain(&mut self.window).await?;
+            }
+            self.deliver();
+        }
+        self.window.apply(command, Instant::now());
+        Ok(())
+    }
+
+    /// Passes the effects of the commands on to the receiver, and confirms the commands.
+    async fn flush(&mut self) -> Result<(), ProviderError> {
+        self.settle().await?;
+        self.finished.extend(self.window.take_finished());
+        self.extend_if_due().await?;
+        self.release_if_due().await?;
+        self.receiver.adjust(&mut self.window).await?;
+        self.deliver();
+        self.set_timers();
+        self.report(self.is_idle());
+        for confirmer in self.confirmers.drain(..) {
+            confirmer.confirm(Ok(Confirmation::Done));
+        }
+        Ok(())
+    }
+
+    /// Dispatches the ready messages, and sends the pending retries, dead letters and acks.
+    async fn settle(&mut self) -> Result<(), ProviderError> {
+        for (due, arrival) in take(&mut self.window.backlog.retries) {
+            let Some(tag) = self.window.backlog.delayed_tag(due, arrival) else { continue };
+            if self.receiver.retry_later(tag, due.saturating_duration_since(Instant::now())).await? {
+                self.window.backlog.forget_delayed(due, arrival);
+            }
+        }
+        self.window.dispatch(Instant::now());
+        self.deliver();
+        for arrival in take(&mut self.window.backlog.new_dead_letters) {
+            self.publish_dead_letter(arrival);
+        }
+        let tags = take(&mut self.window.backlog.acks);
+        if !tags.is_empty() {
+            self.receiver.acknowledge(tags, &mut self.window).await?;
+            self.deliver();
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self) {
+        self.config.context.deliver(take(&mut self.window.dispatched));
+    }
+
+    async fn extend_if_due(&mut self) -> Result<(), ProviderError> {
+        if self.extend_at.take_if(|due| *due <= Instant::now()).is_none() {
+            return Ok(());
+        }
+        let tags = self.window.tags().collect();
+        self.receiver.extend(tags).await
+    }
+
+    async fn release_if_due(&mut self) -> Result<(), ProviderError> {
+        let is_due = self.release_at.take_if(|due| *due <= Instant::now()).is_some();
+        if (is_due || !self.window.has_consumers()) && self.has_surplus() {
+            let messages = self.window.backlog.take_ready();
+            self.receiver.release(messages, &mut self.window).await?;
+        }
+        Ok(())
+    }
+
+    fn has_surplus(&self) -> bool {
+        (self.window.backlog.has_ready() && self.window.prefetch() == 0)
+            || self.receiver.has_surplus(&self.window)
+    }
+
+    fn set_timers(&mut self) {
+        if !self.has_surplus() {
+            self.release_at = None;
+        } else if self.release_at.is_none() {
+            self.release_at = Some(Instant::now() + SURPLUS_LINGER);
+        }
+        if self.window.is_empty() {
+            self.extend_at = None;
+        } else if self.extend_at.is_none() {
+            self.extend_at = self.receiver.extend_interval().map(|interval| Instant::now() + interval);
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        if self.window.has_consumers() {
+            return false;
+        }
+        let awaits_redelivery = self.window.next_wakeup().is_some() && !self.config.subscription.is_private();
+        self.receiver.blocks_others() || (!awaits_redelivery && self.dead_letters.is_empty())
+    }
+
+    fn report(&mut self, is_idle: bool) {
+        // The router no longer listens if the connection is closing.
+        for subscription in self.finished.drain(..) {
+            let _ = self.config.reports.send(Report::Finished(subscription));
+        }
+        if is_idle {
+            let _ = self.config.reports.send(Report::Idle(self.config.key.clone()));
+        }
+    }
+
+    /// Starts to publish a copy of a failed message. The original is acknowledged once the broker has confirmed it.
+    fn publish_dead_letter(&mut self, arrival: u64) {
+        // The message is missing if it has been revoked.
+        let Some((entry, cause)) = self.window.backlog.dead_letter(arrival) else { return };
+        let SourceConfig { link, publisher, subscription, .. } = &self.config;
+        let message = &entry.incoming.message;
+        if !message.headers().is_persistent() || subscription.destination.is_temporary() {
+            DiscardReason::Undeliverable.count(1);
+            tracing::warn!(
+                destination = %subscription.destination,
+                cause = &*cause.text,
+                "discarding a failed message that is non-persistent or belongs to a temporary destination"
+            );
+            self.dead_letters.spawn(ready(DeadLetterOutcome::Done(arrival)));
+            return;
+        }
+        let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
+        let letter = dead_letter::build(source, message, cause, entry.attempts.failures());
+        let encoded = letter.and_then(|(destination, letter)| {
+            let record = link.encode_dead_letter(&destination, &letter, &entry.incoming.tag)?;
+            Ok(Outgoing { record, destination })
+        });
+        let (confirmer, receipt) = Receipt::pending();
+        match encoded {
+            Ok(letter) => publisher.publish(vec![letter], None, false, |result| {
+                confirmer.confirm(result.map(|()| Confirmation::Done));
+            }),
+            Err(error) => confirmer.confirm(Err(error)),
+        }
+        let stopping = self.stopping.clone();
+        self.dead_letters.spawn(async move {
+            let Err(error) = receipt.await else { return DeadLetterOutcome::Done(arrival) };
+            tracing::warn!(%error, "cannot dead-letter a message; retrying");
+            match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
+                Some(()) => DeadLetterOutcome::Retry(arrival),
+                None => DeadLetterOutcome::Abandoned,
+            }
+        });
+    }
+}

@@ -1,0 +1,250 @@
+//! The messages that no consumer holds, and the state of each ordering key.
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem::{replace, take};
+
+use corriere_core::SubscriptionId;
+use corriere_core::attempts::Attempts;
+use corriere_core::provider::Cause;
+use tokio::time::Instant;
+
+use super::Incoming;
+
+/// The number of waiting messages at which the receiver stops asking for more.
+const MAX_WAITING_MESSAGES: usize = 1_000;
+const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
+
+/// A message that the broker has delivered and that the receiver has not acknowledged.
+#[derive(Debug)]
+pub(crate) struct Entry<T> {
+    pub(crate) incoming: Incoming<T>,
+    /// The failed attempts, including the times that the broker requeued the message.
+    pub(crate) attempts: Attempts,
+    pub(super) arrival: u64,
+    pub(super) bytes: usize,
+    pub(super) is_revoked: bool,
+    place: Place,
+}
+
+impl<T> Entry<T> {
+    pub(super) fn delivery_count(&self) -> u32 {
+        self.attempts.delivery_count().max(1 + u32::from(self.incoming.is_redelivered))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    Outside,
+    Ready,
+    Consumer(SubscriptionId),
+    /// Awaiting redelivery, or being dead-lettered.
+    Failed,
+}
+
+/// The messages that restrict the dispatch of their key.
+#[derive(Debug, Default)]
+pub(super) struct KeyState {
+    /// The consumer that has the `dispatched` messages.
+    pub(super) owner: Option<SubscriptionId>,
+    dispatched: usize,
+    pub(super) failed: usize,
+}
+
+/// Every move of an entry goes through [`Self::relocate`], which does the accounting.
+#[derive(Debug)]
+pub(crate) struct Backlog<T> {
+    pub(super) arrivals: u64,
+    /// The messages that wait for a consumer or for their key, by arrival.
+    pub(super) ready: BTreeMap<u64, Entry<T>>,
+    /// The messages that await redelivery, by due time and arrival.
+    delayed: BTreeMap<(Instant, u64), Entry<T>>,
+    /// The messages whose dead letters have not been confirmed, by arrival.
+    rejected: HashMap<u64, (Entry<T>, Cause)>,
+    waiting_bytes: usize,
+    pub(super) keys: HashMap<u64, KeyState>,
+    /// The tags to acknowledge.
+    pub(crate) acks: Vec<T>,
+    /// The rejected messages whose dead letters must be published.
+    pub(crate) new_dead_letters: Vec<u64>,
+    /// The delayed messages that may wait at the broker instead.
+    pub(crate) retries: Vec<(Instant, u64)>,
+}
+
+impl<T> Backlog<T> {
+    pub(super) fn new() -> Self {
+        Self {
+            arrivals: 0,
+            ready: BTreeMap::new(),
+            delayed: BTreeMap::new(),
+            rejected: HashMap::new(),
+            waiting_bytes: 0,
+            keys: HashMap::new(),
+            acks: Vec::new(),
+            new_dead_letters: Vec::new(),
+            retries: Vec::new(),
+        }
+    }
+
+    pub(super) fn admit(&mut self, incoming: Incoming<T>) -> Entry<T> {
+        self.arrivals += 1;
+        Entry {
+            attempts: Attempts::new(incoming.failures.saturating_add(incoming.requeues)),
+            arrival: self.arrivals,
+            bytes: incoming.message.size(),
+            is_revoked: false,
+            place: Place::Outside,
+            incoming,
+        }
+    }
+
+    /// Records that `entry` moves to `place`. Returns `None` if it has been revoked, and leaves the window instead.
+    fn relocate(&mut self, mut entry: Entry<T>, place: Place) -> Option<Entry<T>> {
+        let place = if entry.is_revoked { Place::Outside } else { place };
+        let previous = replace(&mut entry.place, place);
+        if matches!(previous, Place::Ready | Place::Failed) {
+            self.waiting_bytes -= entry.bytes;
+        }
+        if matches!(place, Place::Ready | Place::Failed) {
+            self.waiting_bytes += entry.bytes;
+        }
+        if let Some(key) = entry.incoming.key {
+            self.update_key(key, previous, place);
+        }
+        if entry.is_revoked { None } else { Some(entry) }
+    }
+
+    fn update_key(&mut self, key: u64, previous: Place, place: Place) {
+        let state = self.keys.entry(key).or_default();
+        match previous {
+            Place::Consumer(_) => state.dispatched -= 1,
+            Place::Failed => state.failed -= 1,
+            Place::Outside | Place::Ready => {}
+        }
+        match place {
+            Place::Consumer(owner) => {
+                state.owner = Some(owner);
+                state.dispatched += 1;
+            }
+            Place::Failed => state.failed += 1,
+            Place::Outside | Place::Ready => {}
+        }
+        if state.dispatched == 0 && state.failed == 0 {
+            self.keys.remove(&key);
+        }
+    }
+
+    pub(super) fn hand_to(&mut self, entry: Entry<T>, consumer: SubscriptionId) -> Option<Entry<T>> {
+        self.relocate(entry, Place::Consumer(consumer))
+    }
+
+    pub(super) fn make_ready(&mut self, entry: Entry<T>) {
+        if let Some(entry) = self.relocate(entry, Place::Ready) {
+            self.ready.insert(entry.arrival, entry);
+        }
+    }
+
+    pub(super) fn delay(&mut self, entry: Entry<T>, due: Instant) {
+        if let Some(entry) = self.relocate(entry, Place::Failed) {
+            self.delayed.insert((due, entry.arrival), entry);
+        }
+    }
+
+    pub(super) fn reject(&mut self, entry: Entry<T>, cause: Cause) {
+        if let Some(entry) = self.relocate(entry, Place::Failed) {
+            self.new_dead_letters.push(entry.arrival);
+            self.rejected.insert(entry.arrival, (entry, cause));
+        }
+    }
+
+    pub(super) fn finish(&mut self, entry: Entry<T>) {
+        if let Some(entry) = self.relocate(entry, Place::Outside) {
+            self.acks.push(entry.incoming.tag);
+        }
+    }
+
+    /// Makes the messages ready whose redelivery is due.
+    pub(super) fn end_delays(&mut self, now: Instant) {
+        while let Some(next) = self.delayed.first_entry()
+            && next.key().0 <= now
+        {
+            let entry = next.remove();
+            self.make_ready(entry);
+        }
+    }
+
+    pub(super) fn next_redelivery(&self) -> Option<Instant> {
+        self.delayed.first_key_value().map(|((due, _), _)| *due)
+    }
+
+    pub(crate) fn delayed_tag(&self, due: Instant, arrival: u64) -> Option<&T> {
+        self.delayed.get(&(due, arrival)).map(|entry| &entry.incoming.tag)
+    }
+
+    pub(crate) fn forget_delayed(&mut self, due: Instant, arrival: u64) {
+        if let Some(entry) = self.delayed.remove(&(due, arrival)) {
+            self.relocate(entry, Place::Outside);
+        }
+    }
+
+    pub(crate) fn dead_letter(&self, arrival: u64) -> Option<&(Entry<T>, Cause)> {
+        self.rejected.get(&arrival)
+    }
+
+    pub(crate) fn finish_dead_letter(&mut self, arrival: u64) {
+        if let Some((entry, _)) = self.rejected.remove(&arrival) {
+            self.finish(entry);
+        }
+    }
+
+    /// Removes the waiting entries whose tags match. The caller must relocate them.
+    pub(super) fn extract(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
+        let mut entries = Vec::new();
+        let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming.tag));
+        entries.extend(ready.map(|(_, entry)| entry));
+        let delayed = self.delayed.extract_if(.., |_, entry| matches(&entry.incoming.tag));
+        entries.extend(delayed.map(|(_, entry)| entry));
+        let rejected = self.rejected.extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
+        entries.extend(rejected.map(|(_, (entry, _))| entry));
+        entries
+    }
+
+    pub(super) fn revoke(&mut self, mut is_revoked: impl FnMut(&T) -> bool) {
+        self.acks.retain(|tag| !is_revoked(tag));
+        for entry in self.extract(is_revoked) {
+            self.relocate(entry, Place::Outside);
+        }
+    }
+
+    /// Removes the ready messages, and returns them in order of arrival with their current counts.
+    pub(crate) fn take_ready(&mut self) -> Vec<Incoming<T>> {
+        let mut messages = Vec::new();
+        for entry in take(&mut self.ready).into_values() {
+            let Some(mut entry) = self.relocate(entry, Place::Outside) else { continue };
+            entry.incoming.is_redelivered = entry.delivery_count() > 1;
+            entry.incoming.failures = entry.attempts.failures() - entry.incoming.requeues;
+            messages.push(entry.incoming);
+        }
+        messages
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry<T>> {
+        self.ready.values().chain(self.delayed.values()).chain(self.rejected.values().map(|(entry, _)| entry))
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.ready.len() + self.delayed.len() + self.rejected.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting() >= MAX_WAITING_MESSAGES || self.waiting_bytes >= MAX_WAITING_BYTES
+    }
+
+    pub(crate) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns `true` if there are acks or dead letters to send.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.acks.is_empty() || !self.new_dead_letters.is_empty()
+    }
+}

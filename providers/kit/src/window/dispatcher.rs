@@ -1,0 +1,349 @@
+//! Distributes the messages of a window among local consumers and applies their redelivery policies.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::attempts::FailureOutcome;
+use corriere_core::provider::{
+    Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, Subscribe,
+};
+use corriere_core::{RedeliveryPolicy, SessionId, SubscriptionId};
+use tokio::time::Instant;
+
+use super::backlog::{Backlog, Entry};
+use super::{Incoming, Window};
+
+/// How far a message's requeue count may exceed the redelivery limit before the message is assumed to be
+/// crashing its consumers. The margin is needed because brokers also count the requeues of messages that
+/// were only prefetched.
+const REQUEUE_MARGIN: u32 = 20;
+/// The maximum redelivery delay, which keeps the due time from overflowing.
+const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+#[derive(Debug)]
+pub(super) struct Consumer<T> {
+    session: SessionId,
+    credit: Credit,
+    /// The unused credit of a consumer with [`Credit::Explicit`].
+    granted: usize,
+    policy: RedeliveryPolicy,
+    is_open: bool,
+    is_exclusive: bool,
+    /// Whether the consumer is open, and no other consumer excludes it.
+    is_active: bool,
+    /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
+    blocked_until: Option<Instant>,
+    epoch: u32,
+    last_number: u64,
+    /// The dispatched messages that the application is not known to have received, with their delivery numbers.
+    prefetched: VecDeque<(u64, Entry<T>)>,
+    prefetched_bytes: usize,
+    /// The unsettled messages that the application has received, by delivery number.
+    delivered: BTreeMap<u64, Entry<T>>,
+}
+
+impl<T> Consumer<T> {
+    fn new(subscribe: &Subscribe) -> Self {
+        Self {
+            session: subscribe.session,
+            credit: subscribe.credit,
+            granted: 0,
+            policy: subscribe.redelivery.clone().unwrap_or_default().apply_to(&RedeliveryPolicy::default()),
+            is_open: true,
+            is_exclusive: subscribe.is_exclusive,
+            is_active: false,
+            blocked_until: None,
+            epoch: 0,
+            last_number: 0,
+            prefetched: VecDeque::new(),
+            prefetched_bytes: 0,
+            delivered: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn unsettled(&self) -> usize {
+        self.prefetched.len() + self.delivered.len()
+    }
+
+    /// Returns the consumer's share of the receiver's prefetch.
+    pub(super) fn window(&self) -> usize {
+        if !self.is_active {
+            return 0;
+        }
+        match self.credit {
+            Credit::Window { prefetch, extension } => {
+                prefetch.saturating_add(extension.unwrap_or(prefetch.div_ceil(2))) as usize
+            }
+            Credit::Explicit => 0,
+        }
+    }
+
+    /// Returns how many more messages the consumer can take.
+    pub(super) fn room(&self) -> usize {
+        if !self.is_active || self.blocked_until.is_some() {
+            return 0;
+        }
+        match self.credit {
+            Credit::Window { .. } if self.prefetched_bytes as u64 >= MAX_PREFETCH_BYTES => 0,
+            Credit::Window { prefetch, extension } => {
+                let extension = self.delivered.len().min(extension.unwrap_or(u32::MAX) as usize);
+                (prefetch as usize + extension).saturating_sub(self.unsettled())
+            }
+            Credit::Explicit => self.granted,
+        }
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry<T>> {
+        self.prefetched.iter().map(|(_, entry)| entry).chain(self.delivered.values())
+    }
+
+    pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = &mut Entry<T>> {
+        self.prefetched.iter_mut().map(|(_, entry)| entry).chain(self.delivered.values_mut())
+    }
+
+    fn mark_delivered(&mut self, last: u64) {
+        let count = self.prefetched.partition_point(|(number, _)| *number <= last);
+        for (number, entry) in self.prefetched.drain(..count) {
+            self.prefetched_bytes -= entry.bytes;
+            self.delivered.insert(number, entry);
+        }
+    }
+
+    fn recall(&mut self, backlog: &mut Backlog<T>) {
+        self.granted += self.prefetched.len();
+        self.prefetched_bytes = 0;
+        for (_, entry) in self.prefetched.drain(..) {
+            backlog.make_ready(entry);
+        }
+    }
+}
+
+impl<T> Window<T> {
+    /// Applies a consumer's command. The caller must call [`Self::dispatch`] before the receiver pushes a message.
+    pub(crate) fn apply(&mut self, command: Command, now: Instant) {
+        match command {
+            Command::OpenSubscription(subscribe) => {
+                self.consumers.insert(subscribe.subscription, Consumer::new(&subscribe));
+                self.activate_consumers();
+            }
+            Command::Acknowledge(ack) => self.settle(&ack, now),
+            Command::MarkDelivered { subscription, number } => {
+                self.update(subscription, |consumer| consumer.mark_delivered(number));
+            }
+            Command::GrantCredit { subscription, credit } => {
+                self.update(subscription, |consumer| consumer.granted += credit as usize);
+            }
+            Command::Drain { subscription } => self.update(subscription, |consumer| consumer.granted = 0),
+            Command::SetPrefetch { subscription, prefetch, extension } => {
+                self.update(subscription, |consumer| {
+                    if consumer.credit != Credit::Explicit {
+                        consumer.credit = Credit::Window { prefetch, extension };
+                    }
+                });
+            }
+            Command::CloseSubscription { subscription, last_delivered } => {
+                if let Some(consumer) = self.consumers.get_mut(&subscription) {
+                    consumer.mark_delivered(last_delivered);
+                    consumer.recall(&mut self.backlog);
+                    consumer.is_open = false;
+                }
+                self.activate_consumers();
+            }
+            Command::CloseSession { session } => {
+                for consumer in self.consumers.values_mut().filter(|consumer| consumer.session == session) {
+                    consumer.recall(&mut self.backlog);
+                    consumer.is_open = false;
+                    for mut entry in take(&mut consumer.delivered).into_values() {
+                        entry.attempts.count_failure();
+                        if consumer.policy.is_exhausted(entry.attempts.failures()) {
+                            let cause =
+                                Cause::failure("the session closed without acknowledging the message");
+                            self.backlog.reject(entry, cause);
+                        } else {
+                            self.backlog.make_ready(entry);
+                        }
+                    }
+                }
+                self.activate_consumers();
+            }
+            // The router forwards no other commands.
+            _ => {}
+        }
+    }
+
+    /// Activates the oldest open exclusive consumer or, if there is none, all open consumers.
+    fn activate_consumers(&mut self) {
+        let exclusive = self
+            .consumers
+            .iter()
+            .find(|(_, consumer)| consumer.is_open && consumer.is_exclusive)
+            .map(|(id, _)| *id);
+        for (id, consumer) in &mut self.consumers {
+            consumer.is_active = consumer.is_open && exclusive.is_none_or(|exclusive| exclusive == *id);
+        }
+    }
+
+    fn update(&mut self, subscription: SubscriptionId, change: impl FnOnce(&mut Consumer<T>)) {
+        self.consumers.entry(subscription).and_modify(change);
+    }
+
+    fn settle(&mut self, ack: &Ack, now: Instant) {
+        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
+        consumer.mark_delivered(ack.last);
+        if matches!(ack.kind, AckKind::Redelivered { .. }) {
+            consumer.recall(&mut self.backlog);
+            consumer.epoch = consumer.epoch.wrapping_add(1);
+        }
+        let entries =
+            consumer.delivered.extract_if(ack.first..=ack.last, |_, _| true).map(|(_, entry)| entry);
+        match &ack.kind {
+            AckKind::Standard | AckKind::Individual | AckKind::Expired | AckKind::Unmatched => {
+                for entry in entries {
+                    self.backlog.finish(entry);
+                }
+            }
+            AckKind::Poison { cause } => {
+                for mut entry in entries {
+                    entry.attempts.count_failure();
+                    self.backlog.reject(entry, cause.clone());
+                }
+            }
+            AckKind::Undeliverable { reason } => {
+                for entry in entries {
+                    self.backlog.reject(entry, Cause::failure(Arc::clone(reason)));
+                }
+            }
+            AckKind::Redelivered { delay, cause } => {
+                for mut entry in entries {
+                    let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
+                    let Some(default_delay) = outcome.delay() else {
+                        self.backlog.reject(entry, cause.clone());
+                        continue;
+                    };
+                    let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
+                    if !consumer.policy.non_blocking {
+                        consumer.blocked_until = consumer.blocked_until.max(Some(due));
+                    } else if matches!(outcome, FailureOutcome::Counted(_)) && entry.incoming.key.is_none() {
+                        self.backlog.retries.push((due, entry.arrival));
+                    }
+                    self.backlog.delay(entry, due);
+                }
+            }
+            // These acks settle nothing, and an unused `extract_if` iterator removes nothing.
+            AckKind::Delivered | AckKind::Retained | AckKind::PossiblyDelivered => {}
+        }
+    }
+
+    /// Ends the delays that are due, and assigns the ready messages to consumers.
+    pub(crate) fn dispatch(&mut self, now: Instant) {
+        self.backlog.end_delays(now);
+        for consumer in self.consumers.values_mut() {
+            consumer.blocked_until.take_if(|until| *until <= now);
+        }
+        self.assign_ready();
+    }
+
+    pub(super) fn assign_ready(&mut self) {
+        // An assignment only uses up credit, so a key that has been skipped cannot become available in this pass.
+        let mut start = 0;
+        while self.has_credit() {
+            let next = self
+                .backlog
+                .ready
+                .range(start..)
+                .find_map(|(arrival, entry)| Some((*arrival, self.consumer_for(entry.incoming.key)?)));
+            let Some((arrival, subscription)) = next else { break };
+            let entry = self.backlog.ready.remove(&arrival).expect("the entry was just found");
+            self.assign(subscription, entry);
+            start = arrival;
+        }
+    }
+
+    /// Returns the consumer that can take a message with `key` now: the one that has the key's other messages, or else
+    /// the one with credit and the fewest unsettled messages.
+    pub(super) fn consumer_for(&self, key: Option<u64>) -> Option<SubscriptionId> {
+        match key.and_then(|key| self.backlog.keys.get(&key)) {
+            Some(state) if state.failed > 0 => None,
+            Some(state) => state.owner.filter(|owner| self.consumers[owner].room() > 0),
+            None => {
+                let candidates = self.consumers.iter().filter(|(_, consumer)| consumer.room() > 0);
+                candidates.min_by_key(|(_, consumer)| consumer.unsettled()).map(|(id, _)| *id)
+            }
+        }
+    }
+
+    pub(super) fn assign(&mut self, subscription: SubscriptionId, entry: Entry<T>) {
+        let consumer = self.consumers.get_mut(&subscription).expect("the consumer was just chosen");
+        let failures = entry.attempts.failures();
+        if consumer.policy.is_exhausted(entry.incoming.failures) {
+            let cause = format!("the message was delivered {failures} times; it may crash its consumers");
+            return self.backlog.reject(entry, Cause::failure(cause));
+        }
+        if consumer.policy.is_exhausted(failures.saturating_sub(REQUEUE_MARGIN)) {
+            let cause =
+                format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
+            return self.backlog.reject(entry, Cause::failure(cause));
+        }
+        let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
+        consumer.granted = consumer.granted.saturating_sub(1);
+        consumer.last_number += 1;
+        self.dispatched.push(Dispatch {
+            subscription,
+            number: consumer.last_number,
+            epoch: consumer.epoch,
+            message: Arc::clone(&entry.incoming.message),
+            delivery_count: entry.delivery_count(),
+            is_last_attempt: consumer.policy.is_exhausted(failures.saturating_add(1)),
+        });
+        consumer.prefetched_bytes += entry.bytes;
+        consumer.prefetched.push_back((consumer.last_number, entry));
+    }
+
+    pub(crate) fn subscriptions(&self) -> impl Iterator<Item = SubscriptionId> {
+        self.consumers.keys().copied()
+    }
+
+    /// Removes all consumers and messages, and returns the messages in order of arrival.
+    pub(crate) fn take_all(&mut self) -> Vec<Incoming<T>> {
+        for entry in self.backlog.extract(|_| true) {
+            self.backlog.make_ready(entry);
+        }
+        for mut consumer in take(&mut self.consumers).into_values() {
+            consumer.recall(&mut self.backlog);
+            for mut entry in consumer.delivered.into_values() {
+                entry.incoming.is_redelivered = true;
+                self.backlog.make_ready(entry);
+            }
+        }
+        self.backlog.take_ready()
+    }
+
+    /// Removes the closed consumers that have no unsettled messages, and returns their ids.
+    pub(crate) fn take_finished(&mut self) -> Vec<SubscriptionId> {
+        self.consumers
+            .extract_if(.., |_, consumer| !consumer.is_open && consumer.unsettled() == 0)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// Returns the next time at which a delay ends.
+    pub(crate) fn next_wakeup(&self) -> Option<Instant> {
+        let blocked = self.consumers.values().filter_map(|consumer| consumer.blocked_until);
+        blocked.chain(self.backlog.next_redelivery()).min()
+    }
+}
+
+fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {
+    let (kind, delay) = match kind {
+        // The broker does not record that a conversion has failed, so any earlier failure may have been one.
+        CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
+        // The kit flags the message as redelivered in these cases, and applies no jitter.
+        CauseKind::Resource | CauseKind::Postponed | CauseKind::Overtaken => {
+            (CauseKind::Overtaken, Some(policy.initial_delay))
+        }
+        _ => (kind, None),
+    };
+    entry.attempts.record_failure(kind, delay, policy, entry.arrival)
+}

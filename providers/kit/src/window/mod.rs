@@ -1,0 +1,181 @@
+//! The unsettled messages of one receiver, and their distribution among local consumers. This module does no I/O.
+
+mod backlog;
+mod dispatcher;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use corriere_core::provider::{Cause, Dispatch, Subscribe};
+use corriere_core::{ConnectionId, Message, Selector, SubscriptionId};
+
+use self::backlog::Backlog;
+use self::dispatcher::Consumer;
+
+/// A message from the broker.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Incoming<T> {
+    /// What the receiver needs to settle the message.
+    pub tag: T,
+    /// The message, with its `destination` header set.
+    pub message: Arc<Message>,
+    /// The attempts that are known to have failed. If the redelivery policy allows no more, the kit dead-letters the
+    /// message without delivering it. Default: 0.
+    pub failures: u32,
+    /// The broker's count of earlier deliveries, if it includes those that were only prefetched. They use up attempts,
+    /// but the message is still delivered until they exceed the redelivery limit by 20. Default: 0.
+    pub requeues: u32,
+    /// Whether to flag the message as redelivered even if both counts are 0. Default: `false`.
+    pub is_redelivered: bool,
+    /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
+    /// wait while one of them awaits redelivery or is being dead-lettered. Default: none.
+    pub key: Option<u64>,
+}
+
+impl<T> Incoming<T> {
+    /// Creates a first delivery without a key.
+    #[must_use]
+    pub fn new(tag: T, message: impl Into<Arc<Message>>) -> Self {
+        Self { tag, message: message.into(), failures: 0, requeues: 0, is_redelivered: false, key: None }
+    }
+
+    /// Sets [`Self::key`] to the hash of `key`.
+    #[must_use]
+    pub fn with_key(mut self, key: impl Hash) -> Self {
+        let mut hasher = DefaultHasher::new();
+        key.hash(&mut hasher);
+        self.key = Some(hasher.finish());
+        self
+    }
+}
+
+/// The messages that a receiver has taken from the broker and that are not settled yet.
+///
+/// The receiver asks for [`Self::room`] and calls [`Self::push`]. The kit passes the messages to the connection's
+/// consumers, applies their redelivery policies, and gives each tag back to the receiver when it is done.
+#[derive(Debug)]
+pub struct Window<T> {
+    broker: &'static str,
+    selector: Option<Selector>,
+    /// The connection whose messages a `no_local` subscriber skips.
+    skipped_sender: Option<ConnectionId>,
+    consumers: BTreeMap<SubscriptionId, Consumer<T>>,
+    pub(crate) backlog: Backlog<T>,
+    /// The deliveries to pass to the client.
+    pub(crate) dispatched: Vec<Dispatch>,
+}
+
+impl<T> Window<T> {
+    pub(crate) fn new(broker: &'static str, connection: &ConnectionId, subscribe: &Subscribe) -> Self {
+        let no_local = subscribe.no_local && subscribe.destination.is_topic();
+        Self {
+            broker,
+            selector: subscribe.selector.clone(),
+            skipped_sender: no_local.then(|| connection.clone()),
+            consumers: BTreeMap::new(),
+            backlog: Backlog::new(),
+            dispatched: Vec::new(),
+        }
+    }
+
+    /// Adds a message. If no consumer can take it, it waits in the window.
+    pub fn push(&mut self, incoming: Incoming<T>) {
+        let entry = self.backlog.admit(incoming);
+        if !self.is_selected(&entry.incoming.message) {
+            return self.backlog.finish(entry);
+        }
+        // Whatever keeps an earlier message waiting also applies to this one, unless their keys differ.
+        match self.consumer_for(entry.incoming.key) {
+            Some(subscription) => self.assign(subscription, entry),
+            None => self.backlog.make_ready(entry),
+        }
+    }
+
+    /// Moves a message to its dead-letter queue without delivering it.
+    pub fn dead_letter(&mut self, incoming: Incoming<T>, cause: Cause) {
+        let entry = self.backlog.admit(incoming);
+        self.backlog.reject(entry, cause);
+    }
+
+    /// Returns how many more messages the consumers can take now. The result is 0 while 1,000 messages or 64 MiB wait
+    /// in the window for their key, a redelivery or the dead-letter queue.
+    #[must_use]
+    pub fn room(&self) -> usize {
+        if self.backlog.is_full() { 0 } else { self.consumers.values().map(Consumer::room).sum() }
+    }
+
+    /// Returns `true` if [`Self::room`] is not 0.
+    #[must_use]
+    pub fn has_demand(&self) -> bool {
+        !self.backlog.is_full() && self.has_credit()
+    }
+
+    /// Returns the sum of the consumers' prefetch windows, for a broker that needs a fixed limit. It is 0 if they
+    /// pull each message. Transactions and redelivery delays can create demand beyond this number.
+    #[must_use]
+    pub fn prefetch(&self) -> usize {
+        self.consumers.values().map(Consumer::window).sum()
+    }
+
+    /// Returns `true` if a consumer is open or still has unsettled messages.
+    #[must_use]
+    pub fn has_consumers(&self) -> bool {
+        !self.consumers.is_empty()
+    }
+
+    /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an order.
+    #[must_use]
+    pub fn has_competing_consumers(&self) -> bool {
+        self.consumers.values().filter(|consumer| consumer.window() > 0).count() > 1
+    }
+
+    /// Returns the number of unsettled messages.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.backlog.waiting() + self.consumers.values().map(Consumer::unsettled).sum::<usize>()
+    }
+
+    /// Returns `true` if every message has been settled.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the tags of the unsettled messages that have not been revoked, in no particular order.
+    pub fn tags(&self) -> impl Iterator<Item = &T> {
+        let entries = self.backlog.entries().chain(self.consumers.values().flat_map(Consumer::entries));
+        entries.filter(|entry| !entry.is_revoked).map(|entry| &entry.incoming.tag)
+    }
+
+    /// Forgets the messages that the broker has taken back, for example in a rebalance. The kit does not redeliver,
+    /// release or acknowledge them. A consumer that has already prefetched one still processes it.
+    pub fn revoke(&mut self, mut is_revoked: impl FnMut(&T) -> bool) {
+        for entry in self.consumers.values_mut().flat_map(Consumer::entries_mut) {
+            entry.is_revoked |= is_revoked(&entry.incoming.tag);
+        }
+        self.backlog.revoke(is_revoked);
+        self.assign_ready();
+    }
+
+    pub(crate) fn has_received(&self) -> bool {
+        self.backlog.arrivals > 0
+    }
+
+    fn has_credit(&self) -> bool {
+        self.consumers.values().any(|consumer| consumer.room() > 0)
+    }
+
+    fn is_selected(&self, message: &Message) -> bool {
+        if let Some(connection) = &self.skipped_sender
+            && let Some(id) = &message.headers().message_id
+            && id.producer.strip_prefix(connection.as_str()).is_some_and(|rest| rest.starts_with(':'))
+        {
+            return false;
+        }
+        self.selector.as_ref().is_none_or(|selector| selector.matches(message))
+    }
+}

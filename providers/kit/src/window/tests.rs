@@ -1,0 +1,118 @@
+use std::time::Duration;
+
+use corriere_core::provider::{Ack, AckKind, Command, Credit, SubscriptionKind};
+use corriere_core::{Destination, SessionId};
+use tokio::time::Instant;
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Creates a window with the consumers 1 and 2, which prefetch two messages each.
+fn window(is_exclusive: bool) -> Window<&'static str> {
+    let subscribe = |id| Subscribe {
+        subscription: SubscriptionId(id),
+        session: SessionId(id),
+        destination: Destination::queue("q").unwrap(),
+        credit: Credit::Window { prefetch: 2, extension: Some(0) },
+        is_default_credit: false,
+        selector: None,
+        is_exclusive,
+        priority: 0,
+        no_local: false,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
+        redelivery: None,
+    };
+    let mut window = Window::new("Test", &ConnectionId::unique(), &subscribe(1));
+    for id in [1, 2] {
+        window.apply(Command::OpenSubscription(Box::new(subscribe(id))), Instant::now());
+    }
+    window
+}
+
+/// Pushes messages whose key is their first letter.
+fn push(window: &mut Window<&'static str>, texts: &[&'static str]) {
+    for text in texts {
+        window.push(Incoming::new(*text, Message::text(*text)).with_key(&text[..1]));
+    }
+}
+
+fn settle(window: &mut Window<&str>, consumer: u64, number: u64, kind: AckKind) {
+    let ack =
+        Ack { subscription: SubscriptionId(consumer), first: number, last: number, kind, transaction: None };
+    window.apply(Command::Acknowledge(ack), Instant::now());
+    window.dispatch(Instant::now());
+}
+
+fn retry_in_an_hour() -> AckKind {
+    AckKind::Redelivered { delay: Some(HOUR), cause: Cause::failure("failed") }
+}
+
+/// Returns the new deliveries as `consumer:text`.
+fn dispatched(window: &mut Window<&str>) -> Vec<String> {
+    let describe = |it: Dispatch| format!("{}:{}", it.subscription.0, it.message.as_text().unwrap().unwrap());
+    window.dispatched.drain(..).map(describe).collect()
+}
+
+#[test]
+fn key_stays_with_its_consumer_while_other_keys_pass() {
+    let mut window = window(false);
+    push(&mut window, &["a1", "a2", "a3", "b1"]);
+    assert_eq!(dispatched(&mut window), ["1:a1", "1:a2", "2:b1"]);
+    settle(&mut window, 1, 1, AckKind::Standard);
+    assert_eq!(dispatched(&mut window), ["1:a3"]);
+    assert_eq!(window.backlog.acks, ["a1"]);
+}
+
+#[test]
+fn key_waits_for_its_delayed_message() {
+    let mut window = window(false);
+    push(&mut window, &["a1", "a2"]);
+    settle(&mut window, 1, 1, retry_in_an_hour());
+    push(&mut window, &["a3", "b1"]);
+    assert_eq!(dispatched(&mut window), ["1:a1", "1:a2", "2:b1"]);
+    window.dispatch(Instant::now() + HOUR);
+    assert_eq!(dispatched(&mut window), ["1:a1", "1:a2"]);
+}
+
+#[test]
+fn exhausted_message_is_acknowledged_and_frees_its_key_only_after_its_dead_letter() {
+    let mut window = window(false);
+    window.push(Incoming { failures: 7, ..Incoming::new("a1", Message::text("a1")).with_key("a") });
+    push(&mut window, &["a2"]);
+    assert!(window.dispatched.is_empty() && window.backlog.acks.is_empty());
+    let arrival = window.backlog.new_dead_letters[0];
+    window.backlog.finish_dead_letter(arrival);
+    window.dispatch(Instant::now());
+    assert_eq!(window.backlog.acks, ["a1"]);
+    assert_eq!(dispatched(&mut window), ["1:a2"]);
+}
+
+#[test]
+fn revoked_messages_are_neither_acknowledged_nor_redelivered() {
+    let mut window = window(false);
+    push(&mut window, &["a1", "a2", "a3"]);
+    window.revoke(|_| true);
+    settle(&mut window, 1, 1, AckKind::Standard);
+    settle(&mut window, 1, 2, retry_in_an_hour());
+    assert!(window.is_empty() && window.backlog.acks.is_empty() && window.backlog.keys.is_empty());
+}
+
+#[test]
+fn search_for_other_keys_is_bounded() {
+    let mut window = window(false);
+    push(&mut window, &["a"; 1_001]);
+    assert_eq!(window.room(), 2);
+    push(&mut window, &["a"]);
+    assert_eq!(window.room(), 0);
+}
+
+#[test]
+fn second_exclusive_consumer_waits_until_the_first_closes() {
+    let mut window = window(true);
+    push(&mut window, &["a", "b", "c"]);
+    window.apply(Command::CloseSession { session: SessionId(1) }, Instant::now());
+    window.dispatch(Instant::now());
+    assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
+}
