@@ -15,6 +15,7 @@ pub mod http_client;
 pub mod interceptor;
 pub mod isolated_runtime;
 pub mod java;
+pub mod kafka;
 pub mod log_capture;
 pub mod model;
 pub mod network_namespace;

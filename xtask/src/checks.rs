@@ -1,4 +1,4 @@
-//! `cargo xtask test`, `test-extended` and `lint`: the checks that need only the Rust toolchain.
+//! `cargo xtask test`, `test-extended` and `lint`: the checks that need only compilers.
 
 use std::time::Instant;
 

@@ -49,7 +49,13 @@ const PACKAGES: &[(&str, &str)] = &[
     ("mosquitto", "test -x /usr/sbin/mosquitto"),
     ("mosquitto-clients", "command -v mosquitto_rr"),
     ("python3-paho-mqtt", "/usr/bin/python3 -c 'import paho.mqtt'"),
+    ("maven", "command -v mvn"),
     ("npm", "npm --version"),
+    // Building librdkafka, together with `g++`.
+    ("cmake", "command -v cmake"),
+    ("libssl-dev", "pkg-config --exists openssl"),
+    ("make", "command -v make"),
+    ("pkg-config", "command -v pkg-config"),
     // Building and testing the Debian package.
     ("adduser", "test -x /usr/sbin/adduser"),
     ("dpkg-dev", "command -v dpkg-shlibdeps"),
@@ -82,6 +88,10 @@ const NODE_DIRECTORY: &str = "tests/interop/node";
 const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
+/// The file that pins Kafka and Spring Kafka.
+const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
+const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
+
 /// The variable that sets the duration of each chaos scenario.
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 
@@ -95,6 +105,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     install_missing(shell, |_| true)?;
     install_nats(workspace)?;
     install_node_packages(shell)?;
+    install_kafka(workspace)?;
     build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
@@ -134,6 +145,32 @@ pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
 /// Installs PostgreSQL and RabbitMQ if they are missing.
 pub(crate) fn install_for_order_service(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| matches!(package, "postgresql" | "rabbitmq-server"))
+}
+
+/// Installs what the feature `kafka` needs to compile. Without `apt-get`, the build itself reports what is missing.
+pub(crate) fn install_build_tools(shell: &Shell) -> Result<()> {
+    if !succeeds(&cmd!(shell, "apt-get --version")) {
+        return Ok(());
+    }
+    install_missing(shell, |package| {
+        matches!(package, "cmake" | "g++" | "libssl-dev" | "make" | "pkg-config")
+    })
+}
+
+/// Copies the jars of Kafka and Spring Kafka from Maven Central to `kafka` in the target directory, unless an earlier
+/// run has copied the same versions.
+pub(crate) fn install_kafka(workspace: &Workspace) -> Result<()> {
+    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("kafka"));
+    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))?;
+    let (pom, marker) = (shell.read_file(KAFKA_POM)?, directory.join("pom.xml"));
+    if shell.read_file(&marker).is_ok_and(|installed| installed == pom) {
+        return Ok(());
+    }
+    shell.remove_path(&directory)?;
+    cmd!(shell, "mvn --batch-mode --quiet --file {KAFKA_POM} {COPY_JARS_GOAL} -DoutputDirectory={directory}")
+        .run()
+        .with_context(|| format!("cannot download the jars listed in {KAFKA_POM}"))?;
+    Ok(shell.write_file(marker, pom)?)
 }
 
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {

@@ -66,6 +66,12 @@ fn main() -> ExitCode {
 
 fn run(task: Task) -> Result<()> {
     let workspace = Workspace::load()?;
+    if matches!(
+        task,
+        Task::TestExtended(_) | Task::Lint(_) | Task::Package | Task::Soak(_) | Task::Bench { .. }
+    ) {
+        interop::install_build_tools(&workspace.shell)?;
+    }
     match task {
         Task::Test(options) => checks::test(&workspace, &options),
         Task::TestExtended(options) => checks::test_extended(&workspace, &options),
@@ -82,6 +88,7 @@ fn run(task: Task) -> Result<()> {
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
     interop::install_for_benchmarks(&workspace.shell)?;
+    interop::install_kafka(workspace)?;
     // Applications are measured with Cargo's default release settings, and the server as it is deployed.
     workspace
         .cargo(

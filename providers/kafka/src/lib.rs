@@ -1,0 +1,63 @@
+//! The Apache Kafka provider for Corriere. It handles `kafka:` and `kafka+ssl:` URLs with librdkafka.
+//!
+//! Applications do not call this crate. They enable the `kafka` feature of `corriere` and change their connection
+//! URL. The "Kafka" chapter of the user guide describes the behaviour.
+//!
+//! A connection has one idempotent producer, and one member of a consumer group for each queue or subscription. The
+//! provider kit distributes a member's records among the workers, keeps each key in order, and retries failures. A
+//! *ledger* for each partition turns the acknowledgements, which arrive in any order, into an offset to commit.
+
+mod blocking;
+mod cluster;
+mod error;
+mod link;
+mod names;
+mod receiver;
+mod record;
+mod settings;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Destination;
+use corriere_core::provider::{Capability, Provider, ProviderError, ProviderScheme};
+use corriere_provider_kit::{Context, Driver, provider};
+
+use self::link::KafkaLink;
+use self::settings::{SCHEME, Settings, TLS_SCHEME};
+
+inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
+inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
+
+fn open(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    Ok(provider(KafkaDriver(Settings::parse(scheme, address)?)))
+}
+
+#[derive(Debug)]
+struct KafkaDriver(Settings);
+
+#[async_trait]
+impl Driver for KafkaDriver {
+    type Link = KafkaLink;
+
+    const NAME: &'static str = error::BROKER_NAME;
+    const CAPABILITIES: &'static [Capability] = &[
+        Capability::Authentication,
+        Capability::DurableSubscriptions,
+        Capability::MessageGroups,
+        Capability::RetroactiveConsumers,
+        Capability::Selectors,
+        Capability::SharedSubscriptions,
+        Capability::TemporaryDestinations,
+    ];
+    // A rebalance waits for what the workers have prefetched. librdkafka's own buffer hides the network's latency.
+    const PREFETCH: u32 = 64;
+
+    fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
+        names::check(destination)
+    }
+
+    async fn connect(&self, context: Arc<Context>) -> Result<KafkaLink, ProviderError> {
+        KafkaLink::connect(self.0.clone(), context).await
+    }
+}

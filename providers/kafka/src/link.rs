@@ -1,0 +1,191 @@
+//! The connection to a cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::provider::{ProviderError, SubscriptionKind};
+use corriere_core::{Destination, Message};
+use corriere_provider_kit::{Batch, Confirm, Context, Link, Subscription, invalid_destination};
+use parking_lot::Mutex;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::producer::BaseRecord;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, retry, topic_error};
+use crate::receiver::KafkaReceiver;
+use crate::record::{Envelope, Record, Tag};
+use crate::settings::Settings;
+use crate::{error, names};
+
+const FULL_BUFFER_DELAY: Duration = Duration::from_millis(10);
+
+pub(crate) struct KafkaLink {
+    context: Arc<Context>,
+    cluster: Arc<Cluster>,
+    temporary_topics: Mutex<Vec<String>>,
+}
+
+impl KafkaLink {
+    pub(crate) async fn connect(settings: Settings, context: Arc<Context>) -> Result<Self, ProviderError> {
+        let cluster = Cluster::connect(settings, context.options()).await?;
+        let (watched, connection) = (Arc::clone(&cluster), Arc::clone(&context));
+        context.spawn(async move {
+            let reason = watched.wait_for_outage().await;
+            connection.fail(&reason);
+        });
+        Ok(Self { context, cluster, temporary_topics: Mutex::default() })
+    }
+
+    /// Puts `record` into the producer's buffer, and returns the channel for its delivery report.
+    async fn enqueue(
+        &self,
+        record: &mut Record,
+        deadline: Instant,
+    ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
+        let (sender, report) = oneshot::channel();
+        let mut native =
+            BaseRecord::<[u8], [u8], _>::with_opaque_to(&record.envelope.topic, Box::new(sender));
+        native.key = record.key.as_deref();
+        native.payload = record.payload.as_deref();
+        native.headers = record.headers.take();
+        loop {
+            match self.cluster.producer.send(native) {
+                Ok(()) => return Ok(report),
+                Err((KafkaError::MessageProduction(Code::QueueFull), returned))
+                    if Instant::now() < deadline =>
+                {
+                    native = returned;
+                }
+                Err((error, _)) => return Err(error),
+            }
+            sleep(FULL_BUFFER_DELAY).await;
+        }
+    }
+}
+
+#[async_trait]
+impl Link for KafkaLink {
+    type Record = Record;
+    type Receiver = KafkaReceiver;
+
+    fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
+        let (record, limit) =
+            (Record::new(destination, message, None), self.cluster.settings.max_record_bytes);
+        if record.bytes > limit {
+            return Err(error::rejected(format!(
+                "a message of {} bytes to {destination} exceeds `kafka.message.max.bytes` ({limit})",
+                record.bytes
+            )));
+        }
+        Ok(record)
+    }
+
+    fn encode_dead_letter(
+        &self,
+        destination: &Destination,
+        letter: &Message,
+        original: &Tag,
+    ) -> Result<Record, ProviderError> {
+        Ok(Record::new(destination, letter, Some(original)))
+    }
+
+    async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
+        // All topics are checked first, so that a transaction with an invalid destination sends nothing.
+        let mut records = Vec::with_capacity(batch.records.len());
+        for record in batch.records {
+            let Envelope { destination, topic, .. } = &record.envelope;
+            if !destination.is_temporary() {
+                if !self.cluster.is_known(topic) {
+                    self.cluster.declare(destination).await?;
+                }
+                records.push(record);
+            } else if self.cluster.has_temporary(topic).await? {
+                records.push(record);
+            } else if !batch.is_transaction {
+                return Err(invalid_destination(destination, "the temporary destination has been deleted"));
+            }
+        }
+        let mut reports = Vec::with_capacity(records.len());
+        for mut record in records {
+            match self.enqueue(&mut record, batch.deadline).await {
+                Ok(report) => reports.push((record.envelope, report)),
+                Err(error) => return Err(send_error(&self.cluster, &record.envelope, &error)),
+            }
+        }
+        let cluster = Arc::clone(&self.cluster);
+        Ok(Box::pin(async move {
+            for (envelope, report) in reports {
+                if let Err(error) = report.await.unwrap_or(Err(KafkaError::Canceled)) {
+                    return Err(send_error(&cluster, &envelope, &error));
+                }
+            }
+            Ok(())
+        }))
+    }
+
+    async fn subscribe(&self, subscription: &Subscription) -> Result<KafkaReceiver, ProviderError> {
+        KafkaReceiver::open(&self.cluster, subscription, self.context.options().client_id.as_deref()).await
+    }
+
+    async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
+        let group = names::subscription_group(kind, self.context.options().client_id.as_deref());
+        self.cluster.delete_group(&group).await.map_err(|error| match error::code(&error) {
+            Some(Code::GroupIdNotFound) => self.context.unknown_subscription(kind),
+            Some(Code::NonEmptyGroup) => self.context.subscription_in_use(kind, "another connection"),
+            _ => error::convert(&error, &format!("group `{group}`")),
+        })
+    }
+
+    async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
+        self.cluster.declare(&proposed).await?;
+        self.temporary_topics.lock().push(names::topic(&proposed));
+        Ok(proposed)
+    }
+
+    async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
+        let topic = names::topic(destination);
+        retry(|| self.cluster.delete_topic(&topic)).await.map_err(|error| topic_error(&error, &topic))?;
+        self.temporary_topics.lock().retain(|other| *other != topic);
+        Ok(())
+    }
+
+    async fn close(&self) {
+        let topics = std::mem::take(&mut *self.temporary_topics.lock());
+        delete_topics(Arc::clone(&self.cluster), topics).await;
+    }
+}
+
+impl Drop for KafkaLink {
+    fn drop(&mut self) {
+        // Kafka does not tie a topic to a connection.
+        let topics = std::mem::take(self.temporary_topics.get_mut());
+        if !topics.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(delete_topics(Arc::clone(&self.cluster), topics));
+        }
+    }
+}
+
+async fn delete_topics(cluster: Arc<Cluster>, topics: Vec<String>) {
+    for topic in topics {
+        if let Err(error) = cluster.delete_topic(&topic).await {
+            tracing::warn!(%error, topic, "cannot delete a temporary topic");
+        }
+    }
+}
+
+/// Converts the error of a send. Unless it is permanent, a listener retries without counting an attempt.
+fn send_error(cluster: &Cluster, envelope: &Envelope, error: &KafkaError) -> ProviderError {
+    let Envelope { destination, topic, message_id } = envelope;
+    // The topic may have been deleted.
+    cluster.forget(topic);
+    error::permanent(error, &format!("topic `{topic}`")).unwrap_or_else(|| ProviderError::ResourceExhausted {
+        message_id: message_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+        destination: destination.to_string(),
+        reason: error.to_string(),
+    })
+}

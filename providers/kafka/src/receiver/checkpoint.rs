@@ -1,0 +1,71 @@
+//! What the owner of a partition commits: an offset, and metadata for the next owner.
+
+use serde::{Deserialize, Serialize};
+
+/// The default of a broker's `offset.metadata.max.bytes`.
+const MAX_METADATA_BYTES: usize = 4_096;
+const METADATA_PREFIX: &str = "corriere:";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Checkpoint {
+    /// The offset below which every record is settled.
+    pub(super) offset: i64,
+    /// The settled ranges above `offset`, each as its distance from the end of the previous one, and its length.
+    pub(super) settled: Vec<(i64, i64)>,
+    /// The number of failed attempts of unsettled records, by ascending offset.
+    pub(super) failures: Vec<(i64, u32)>,
+    /// The offset below which the owner may deliver without another commit. `None` after a clean release.
+    pub(super) claim: Option<i64>,
+    /// The record that the owner is delivering alone.
+    pub(super) attempt: Option<i64>,
+    /// The number of owners that vanished before `offset` reached `suspect_end`.
+    pub(super) crashes: u32,
+    /// The offset below which a record may have caused the crashes.
+    pub(super) suspect_end: i64,
+    /// The offset below which an earlier owner may have delivered a record.
+    pub(super) delivered_end: i64,
+}
+
+impl Checkpoint {
+    /// Reads a commit. Ignores the metadata if another client has written it, or if a tool has moved the offset.
+    pub(super) fn parse(offset: i64, metadata: &str) -> Self {
+        match metadata.strip_prefix(METADATA_PREFIX).map(serde_json::from_str::<Self>) {
+            Some(Ok(checkpoint)) if checkpoint.offset == offset => checkpoint,
+            _ => Self { offset, ..Self::default() },
+        }
+    }
+
+    /// Returns the commit's metadata. The highest entries are omitted if it is too long, which can only repeat work.
+    pub(super) fn to_metadata(&self) -> String {
+        let mut fitted = self.clone();
+        loop {
+            let json = serde_json::to_string(&fitted).expect("a checkpoint contains only numbers");
+            if METADATA_PREFIX.len() + json.len() <= MAX_METADATA_BYTES {
+                return format!("{METADATA_PREFIX}{json}");
+            }
+            let entries = fitted.settled.len().max(fitted.failures.len()) * 3 / 4;
+            fitted.settled.truncate(entries);
+            fitted.failures.truncate(entries);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_metadata_is_shortened_and_applies_only_to_its_own_offset() {
+        let long = Checkpoint {
+            offset: 7,
+            settled: vec![(1, 1); 5_000],
+            failures: vec![(7, 2)],
+            ..Checkpoint::default()
+        };
+        let metadata = long.to_metadata();
+        assert!(metadata.len() <= MAX_METADATA_BYTES);
+        assert_eq!(Checkpoint::parse(7, &metadata).failures, long.failures);
+        assert_eq!(Checkpoint::parse(0, &metadata), Checkpoint::default());
+    }
+}

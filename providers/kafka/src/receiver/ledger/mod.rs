@@ -1,0 +1,223 @@
+//! Decides which records of a partition may be delivered, and what to commit. This module performs no I/O.
+//!
+//! Kafka does not count deliveries, so a record that crashes the process is found by narrowing down. An owner
+//! delivers only below the *claim* that it has committed, and removes the claim when it releases the partition. A
+//! claim that the next owner finds therefore marks a crash, and bounds the *suspects*.
+//!
+//! | Crashes before the suspects are settled | The next owner |
+//! | --- | --- |
+//! | 1 | Claims only a few records at a time |
+//! | 2 | Delivers the suspects one at a time, and commits each attempt first |
+//!
+//! Only a committed attempt counts as a failure, so a crash costs the other records nothing.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use super::checkpoint::Checkpoint;
+
+const CLAIM_RECORDS: i64 = if cfg!(test) { 16 } else { 10_000 };
+const CLAIM_RECORDS_AFTER_CRASH: i64 = if cfg!(test) { 4 } else { 200 };
+const CRASHES_UNTIL_ISOLATION: u32 = 2;
+
+/// What to do with the next record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    /// Deliver it.
+    Deliver { failures: u32, is_redelivered: bool },
+    /// Drop it, because an earlier owner has settled it.
+    Skip,
+    /// Offer it again after a settlement or a commit.
+    Wait,
+    /// Call [`Ledger::begin_attempt`] when no other suspect is running in this process, and offer it again.
+    Isolate,
+}
+
+/// The progress of one owner in one partition.
+///
+/// The owner [offers](Self::offer) the records in order, and [settles](Self::settle) them in any order. It commits one
+/// [checkpoint](Self::checkpoint) at a time, periodically and whenever the ledger [needs](Self::needs_commit) one, and
+/// reports each success to [`Self::on_commit`].
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The offset below which every record has been delivered or skipped.
+    next: i64,
+    unsettled: BTreeSet<i64>,
+    /// The ranges that earlier owners have settled, in ascending order.
+    settled_ahead: VecDeque<Range<i64>>,
+    failures: BTreeMap<i64, u32>,
+    attempt: Option<i64>,
+    crashes: u32,
+    suspect_end: i64,
+    delivered_end: i64,
+    /// The last checkpoint of this owner that Kafka has confirmed.
+    committed: Checkpoint,
+}
+
+impl Ledger {
+    /// Continues from the previous owner's last commit. `log_end` is the end of the partition, if it is known.
+    pub(super) fn take_over(previous: Checkpoint, log_end: Option<i64>) -> Self {
+        let mut ledger = Self {
+            next: previous.offset,
+            failures: previous.failures.into_iter().collect(),
+            crashes: previous.crashes,
+            suspect_end: previous.suspect_end,
+            delivered_end: previous.delivered_end,
+            ..Self::default()
+        };
+        let mut end = previous.offset;
+        for (distance, length) in previous.settled {
+            let start = end.saturating_add(distance);
+            end = start.saturating_add(length);
+            ledger.settled_ahead.push_back(start..end);
+        }
+        if let Some(offset) = previous.attempt {
+            *ledger.failures.entry(offset).or_default() += 1;
+        }
+        if let Some(claim) = previous.claim {
+            let reached = claim.min(log_end.unwrap_or(claim));
+            ledger.delivered_end = ledger.delivered_end.max(reached);
+            if ledger.crashes < CRASHES_UNTIL_ISOLATION {
+                ledger.crashes += 1;
+                ledger.suspect_end = reached;
+            }
+        }
+        ledger
+    }
+
+    /// Returns the lowest offset that [`Self::offer`] accepts.
+    pub(super) fn next_offset(&self) -> i64 {
+        self.next
+    }
+
+    /// Returns the offset below which every record is settled.
+    pub(super) fn watermark(&self) -> i64 {
+        self.unsettled.first().copied().unwrap_or(self.next)
+    }
+
+    pub(super) fn unsettled(&self) -> usize {
+        self.unsettled.len()
+    }
+
+    /// Passes the offsets below `offset`, which have no records because of compaction, retention or transactions.
+    pub(super) fn advance(&mut self, offset: i64) {
+        self.next = self.next.max(offset);
+        while self.settled_ahead.front().is_some_and(|range| range.end <= self.next) {
+            self.settled_ahead.pop_front();
+        }
+    }
+
+    pub(super) fn offer(&mut self, offset: i64) -> Admission {
+        self.advance(offset);
+        if self.settled_ahead.front().is_some_and(|range| range.contains(&offset)) {
+            self.advance(offset + 1);
+            return Admission::Skip;
+        }
+        if self.is_isolating() {
+            if self.attempt.is_none() {
+                return Admission::Isolate;
+            }
+            if self.committed.attempt != Some(offset) {
+                return Admission::Wait;
+            }
+        } else if self.committed.claim.is_none_or(|claim| offset >= claim) {
+            return Admission::Wait;
+        }
+        self.unsettled.insert(offset);
+        self.advance(offset + 1);
+        let failures = self.failures.get(&offset).copied().unwrap_or(0);
+        Admission::Deliver { failures, is_redelivered: failures > 0 || offset < self.delivered_end }
+    }
+
+    pub(super) fn begin_attempt(&mut self) {
+        self.attempt = Some(self.next);
+    }
+
+    /// Returns `true` if a crash could now count against a record of this partition.
+    pub(super) fn has_attempt(&self) -> bool {
+        self.attempt.is_some() || self.committed.attempt.is_some()
+    }
+
+    pub(super) fn settle(&mut self, offset: i64) {
+        if self.unsettled.remove(&offset) {
+            self.failures.remove(&offset);
+            // While a record is isolated, no other is unsettled.
+            self.attempt = None;
+        }
+    }
+
+    /// Records for the next owner what has happened to an unsettled record.
+    pub(super) fn record_attempts(&mut self, offset: i64, failures: u32, is_redelivered: bool) {
+        if failures > 0 {
+            self.failures.insert(offset, failures);
+        } else if is_redelivered {
+            self.delivered_end = self.delivered_end.max(offset + 1);
+        }
+    }
+
+    /// Records for the next owner that the application may have seen any of the unsettled records.
+    pub(super) fn abandon(&mut self) {
+        self.delivered_end = self.delivered_end.max(self.next);
+    }
+
+    /// Returns `true` if deliveries wait for a commit, or soon will.
+    pub(super) fn needs_commit(&self) -> bool {
+        if self.is_isolating() {
+            return self.attempt != self.committed.attempt;
+        }
+        self.committed.claim.is_none_or(|claim| claim - self.next < self.claim_records() / 2)
+    }
+
+    /// Returns what to commit, or `None` if nothing has changed.
+    pub(super) fn checkpoint(&self) -> Option<Checkpoint> {
+        let claim = Some(self.next + self.claim_records());
+        let checkpoint = Checkpoint { claim, attempt: self.attempt, ..self.final_checkpoint() };
+        (checkpoint != self.committed).then_some(checkpoint)
+    }
+
+    /// Returns the commit that releases the partition.
+    pub(super) fn final_checkpoint(&self) -> Checkpoint {
+        let offset = self.watermark();
+        let gap_ends = self.unsettled.iter().skip(1).chain([&self.next]);
+        let gaps = self.unsettled.iter().zip(gap_ends).map(|(unsettled, end)| unsettled + 1..*end);
+        let ahead = self.settled_ahead.iter().map(|range| range.start.max(self.next)..range.end);
+        let (mut settled, mut previous_end) = (Vec::new(), offset);
+        for range in gaps.chain(ahead).filter(|range| !range.is_empty()) {
+            settled.push((range.start - previous_end, range.end - range.start));
+            previous_end = range.end;
+        }
+        Checkpoint {
+            offset,
+            settled,
+            failures: self.failures.range(offset..).map(|(offset, count)| (*offset, *count)).collect(),
+            claim: None,
+            attempt: None,
+            crashes: self.unexplained_crashes(),
+            suspect_end: self.suspect_end,
+            delivered_end: self.delivered_end,
+        }
+    }
+
+    pub(super) fn on_commit(&mut self, checkpoint: Checkpoint) {
+        self.committed = checkpoint;
+    }
+
+    pub(super) fn is_isolating(&self) -> bool {
+        self.unexplained_crashes() >= CRASHES_UNTIL_ISOLATION
+    }
+
+    fn unexplained_crashes(&self) -> u32 {
+        if self.watermark() < self.suspect_end { self.crashes } else { 0 }
+    }
+
+    fn claim_records(&self) -> i64 {
+        match self.unexplained_crashes() {
+            0 => CLAIM_RECORDS,
+            CRASHES_UNTIL_ISOLATION.. => 0,
+            _ => CLAIM_RECORDS_AFTER_CRASH,
+        }
+    }
+}

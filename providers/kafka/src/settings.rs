@@ -1,0 +1,258 @@
+//! Parses `kafka:` URLs, and builds the properties of the clients.
+
+use std::fmt;
+
+use corriere_core::provider::{ConnectOptions, ProviderError};
+use corriere_core::user_info::redact_user_info;
+use corriere_provider_kit::split_options;
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::KafkaError;
+
+pub(crate) const SCHEME: &str = "kafka";
+pub(crate) const TLS_SCHEME: &str = "kafka+ssl";
+
+/// librdkafka's default, which is slightly below that of a broker.
+pub(crate) const DEFAULT_MAX_RECORD_BYTES: usize = 1_000_000;
+
+/// The properties that a URL can override.
+const DEFAULTS: &[(&str, &str)] = &[
+    ("client.id", "corriere"),
+    ("socket.keepalive.enable", "true"),
+    ("reconnect.backoff.max.ms", "2000"),
+    // New partitions are noticed after this time.
+    ("topic.metadata.refresh.interval.ms", "30000"),
+    // Java's partitioner, so that all clients put a key into the same partition.
+    ("partitioner", "murmur2_random"),
+    // A sender waits for each confirmation, so lingering would add to every send.
+    ("linger.ms", "0"),
+    ("queue.buffering.max.kbytes", "262144"),
+    ("partition.assignment.strategy", "cooperative-sticky"),
+    // The partitions of a killed process are idle for this time.
+    ("session.timeout.ms", "10000"),
+    // Each partition has a buffer of this size. A full one is checked again after the backoff, or after the other
+    // partitions' request has ended.
+    ("queued.max.messages.kbytes", "4096"),
+    ("fetch.queue.backoff.ms", "10"),
+    ("fetch.wait.max.ms", "100"),
+];
+
+/// The properties that the delivery guarantees depend on.
+const FIXED: &[(&str, &str)] = &[
+    ("acks", "all"),
+    ("allow.auto.create.topics", "false"),
+    ("auto.offset.reset", "earliest"),
+    ("delivery.report.only.error", "false"),
+    ("enable.auto.commit", "false"),
+    ("enable.auto.offset.store", "false"),
+    ("enable.idempotence", "true"),
+    ("group.protocol", "classic"),
+];
+
+/// The position at which a new consumer group starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    Earliest,
+    Latest,
+    /// The first record at or after this time, in milliseconds since the Unix epoch.
+    Time(i64),
+}
+
+/// A cluster's address and the `kafka.*` options.
+#[derive(Clone)]
+pub(crate) struct Settings {
+    /// The URL without its options, which may contain secrets.
+    url: String,
+    is_tls: bool,
+    properties: ClientConfig,
+    /// Whether missing topics are created. Default: `true`.
+    pub(crate) creates_topics: bool,
+    /// The number of partitions of a created topic. Default: the broker's `num.partitions`.
+    pub(crate) partitions: Option<i32>,
+    /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
+    pub(crate) start: Option<Start>,
+    /// The consumer group of all queues. Default: one group for each queue.
+    pub(crate) queue_group: Option<String>,
+    /// The size limit of a sent record.
+    pub(crate) max_record_bytes: usize,
+}
+
+impl Settings {
+    /// Parses the part of a URL after `scheme`, such as `//k1:9092,k2:9092?kafka.start=latest`.
+    pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
+        let (servers, options) = split_options(address);
+        let servers = servers.trim_matches('/');
+        let url = format!("{scheme}://{servers}");
+        if !servers.split(',').all(is_server) {
+            return Err(ProviderError::Address {
+                url: redact_user_info(&url).unwrap_or(url),
+                expected: "kafka[+ssl]://HOST[:PORT][,HOST[:PORT]...]",
+            });
+        }
+        let mut properties = ClientConfig::new();
+        properties.set("bootstrap.servers", servers).set_log_level(RDKafkaLogLevel::Debug);
+        for (name, value) in DEFAULTS.iter().chain(FIXED) {
+            properties.set(*name, *value);
+        }
+        let mut settings = Self {
+            url,
+            is_tls: scheme == TLS_SCHEME,
+            properties,
+            creates_topics: true,
+            partitions: None,
+            start: None,
+            queue_group: None,
+            max_record_bytes: DEFAULT_MAX_RECORD_BYTES,
+        };
+        for (option, value) in &options {
+            if let Err(reason) = settings.set(option.strip_prefix("kafka.").unwrap_or(option), value) {
+                return Err(settings.unreachable(format!("invalid option `{option}`: {reason}")));
+            }
+        }
+        Ok(settings)
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        if let Some(advice) = advice(name) {
+            return Err(advice.to_owned());
+        }
+        if let Some((_, fixed)) = FIXED.iter().find(|(property, _)| *property == name)
+            && value != *fixed
+        {
+            return Err(format!("the provider requires `{fixed}`"));
+        }
+        match name {
+            "createTopics" => {
+                self.creates_topics = value.parse().map_err(|_| "expected `true` or `false`")?
+            }
+            "partitions" => self.partitions = Some(parse_positive(value)?),
+            "start" => self.start = Some(parse_start(value)?),
+            "group.id" if value.is_empty() => return Err("expected a name".to_owned()),
+            "group.id" => self.queue_group = Some(value.to_owned()),
+            "message.max.bytes" => self.max_record_bytes = parse_positive(value)? as usize,
+            _ => match self.properties.set(name, value).create_native_config() {
+                Ok(_) => {}
+                // The whole error would include the value, which may be a secret.
+                Err(KafkaError::ClientConfig(_, description, ..)) => return Err(description),
+                Err(error) => return Err(error.to_string()),
+            },
+        }
+        Ok(())
+    }
+
+    /// Returns the properties of one connection's clients, with its current credentials.
+    pub(crate) async fn properties(&self, options: &ConnectOptions) -> Result<ClientConfig, ProviderError> {
+        let mut properties = self.properties.clone();
+        let password = options.current_password().await?;
+        let mechanism = self.properties.get("sasl.mechanism");
+        let has_login = match (&options.user, password) {
+            (Some(user), Some(password)) => {
+                properties
+                    .set("sasl.mechanism", mechanism.unwrap_or("PLAIN"))
+                    .set("sasl.username", &**user)
+                    .set("sasl.password", &*password.0);
+                true
+            }
+            (None, None) if mechanism.is_none() => false,
+            _ => {
+                let reason = "a login to Kafka needs both `user` and `password`".to_owned();
+                return Err(ProviderError::Security { reason });
+            }
+        };
+        let transport = if self.is_tls { "ssl" } else { "plaintext" };
+        let prefix = if has_login { "sasl_" } else { "" };
+        properties.set("security.protocol", format!("{prefix}{transport}"));
+
+        let tls = &options.tls;
+        if let Some(ca) = &tls.ca {
+            properties.set("ssl.ca.location", ca.to_string_lossy());
+        }
+        if let Some(certificate) = &tls.certificate {
+            let key = tls.private_key.as_ref().unwrap_or(certificate);
+            properties.set("ssl.certificate.location", certificate.to_string_lossy());
+            properties.set("ssl.key.location", key.to_string_lossy());
+        }
+        Ok(properties)
+    }
+
+    pub(crate) fn unreachable(&self, reason: String) -> ProviderError {
+        ProviderError::Unreachable { url: self.url.clone(), reason }
+    }
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+/// Returns what to use instead of a property that the provider would override.
+fn advice(property: &str) -> Option<&'static str> {
+    match property {
+        "allow.auto.create.topics" => Some("use `kafka.createTopics`"),
+        "auto.offset.reset" => Some("use `kafka.start`"),
+        "bootstrap.servers" | "metadata.broker.list" => {
+            Some("list the servers in the URL, separated by commas")
+        }
+        "queue.buffering.max.ms" => Some("use `kafka.linger.ms`"),
+        "request.required.acks" => Some("the provider always waits for all in-sync replicas"),
+        "sasl.mechanisms" => Some("use `kafka.sasl.mechanism`"),
+        "sasl.username" | "sasl.password" => Some("set the connection factory's `user` and `password`"),
+        "security.protocol" => Some("use `kafka+ssl://` for TLS, and `user` and `password` for SASL"),
+        "transactional.id" => Some("the provider does not use Kafka transactions"),
+        _ => None,
+    }
+}
+
+fn is_server(server: &str) -> bool {
+    let (host, has_valid_port) = match server.rsplit_once(':') {
+        Some((host, port)) if !server.ends_with(']') => (host, port.parse::<u16>().is_ok()),
+        _ => (server, true),
+    };
+    has_valid_port && !host.is_empty() && !host.contains(['@', '/', ' '])
+}
+
+fn parse_positive(value: &str) -> Result<i32, &'static str> {
+    match value.parse::<i32>() {
+        Ok(number) if number > 0 => Ok(number),
+        _ => Err("expected a positive number"),
+    }
+}
+
+fn parse_start(value: &str) -> Result<Start, &'static str> {
+    match value {
+        "earliest" => Ok(Start::Earliest),
+        "latest" => Ok(Start::Latest),
+        _ => match value.parse::<jiff::Timestamp>() {
+            Ok(time) => Ok(Start::Time(time.as_millisecond().max(0))),
+            Err(_) => Err("expected `earliest`, `latest` or a time such as `2026-01-31T08:00:00Z`"),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_properties_override_the_defaults() {
+        let settings = Settings::parse(SCHEME, "//a,[::1],b:1?kafka.linger.ms=7").unwrap();
+        assert_eq!(settings.properties.get("bootstrap.servers"), Some("a,[::1],b:1"));
+        assert_eq!(settings.properties.get("linger.ms"), Some("7"));
+    }
+
+    #[test]
+    fn invalid_url_is_explained_without_revealing_secrets() {
+        for (address, expected) in [
+            ("//user:secret@k:1", "invalid broker URL"),
+            ("//a,,b", "invalid broker URL"),
+            ("//k?kafka.ssl.key.pasword=secret", "No such configuration property"),
+            ("//k?kafka.enable.auto.commit=true", "requires `false`"),
+            ("//k?kafka.auto.offset.reset=latest", "use `kafka.start`"),
+            ("//k?kafka.start=yesterday", "`kafka.start`: expected `earliest`"),
+        ] {
+            let error = Settings::parse(SCHEME, address).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! Tests the provider against one Kafka node, which all tests share.
+
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
+mod connections;
+mod neighbours;
+mod partitions;
+mod support;
+
+use corriere_conformance::{Feature, Suite};
+use corriere_kafka as _;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn provider_passes_the_conformance_suite() {
+    let features = Feature::parse_list(include_str!("../../features.txt")).unwrap();
+    Suite::new(&support::url(""), &features).run().await.assert_passed();
+}

@@ -1,0 +1,126 @@
+//! Topics and records that other clients share.
+
+use std::process::Command;
+
+use corriere::prelude::*;
+use rdkafka::Message as _;
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
+use rdkafka::message::{Header, Headers as _, OwnedHeaders};
+use rdkafka::producer::{FutureProducer, FutureRecord};
+
+use crate::support::{
+    SERVER, TIMEOUT, connect, fixture, native_client, next_text, or_timeout, queue, send, start, url,
+};
+
+#[derive(Deserialize)]
+struct Order {
+    item: String,
+}
+
+#[derive(Serialize)]
+struct Invoice {
+    item: String,
+}
+
+struct SpringOrders;
+
+#[jms_listener(queue = "spring.orders")]
+impl SpringOrders {
+    #[jms_handler(type_id = "SpringPeer$Order")]
+    async fn bill(
+        order: Order,
+        #[header("JMSXGroupID")] key: String,
+        template: Bean<JmsTemplate>,
+    ) -> anyhow::Result<()> {
+        template.to("spring.invoices").group(key).convert_and_send(&Invoice { item: order.item }).await?;
+        Ok(())
+    }
+}
+
+/// Creates the topic of a queue.
+async fn declare(session: &Session, name: &str) {
+    session.create_consumer_with_prefetch(&queue(name), 0).await.unwrap().close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka and Spring Kafka; run `cargo xtask interop`"]
+async fn spring_kafka_and_a_listener_agree_on_types_keys_and_partitions() {
+    let url = url("&kafka.partitions=7");
+    let config = format!(
+        "[connection_factories.main]\nurl = '{url}'\n\
+         [message_converters.typed]\ntype = 'json'\ntype_id_mappings = {{ Invoice = 'SpringPeer$Invoice' }}\n\
+         [templates.jms_template]\nmessage_converter = 'typed'"
+    );
+    let document = corriere::config::Document::from_text("config.toml", &config).unwrap();
+    let app = Application::from_document(document).listeners([SpringOrders::DEF]).start().await.unwrap();
+    declare(&connect(&url).await.unwrap(), "spring.invoices").await;
+
+    let classes = tempfile::tempdir().unwrap();
+    let class_path = std::env::join_paths([&*fixture::class_path(), classes.path()]).unwrap();
+    let (mut javac, mut java) = (Command::new("javac"), Command::new("java"));
+    javac.args(["-J-XX:TieredStopAtLevel=1", "-proc:none", "-d"]).arg(classes.path());
+    javac.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/java/SpringPeer.java"));
+    java.args(["-XX:TieredStopAtLevel=1", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "SpringPeer"]);
+    java.arg(SERVER.kafka.servers()).args(["spring.orders", "spring.invoices", "7"]);
+    let [_, printed] = [javac, java].map(|mut command| {
+        let output = command.env("CLASSPATH", &class_path).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    });
+    for item in ["gzip", "lz4", "none", "snappy", "zstd"] {
+        assert!(printed.contains(&format!("key-{item} Invoice[item={item}] true")), "{printed}");
+    }
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn dead_letter_keeps_the_bytes_of_a_record_that_is_too_large_to_send() {
+    let session = connect(&url("")).await.unwrap();
+    let (binary, payload) = (&[0_u8, 255][..], "x".repeat(2_000_000));
+    let error = send(&session, "large", &payload).await.unwrap_err().to_string();
+    assert!(error.contains("`kafka.message.max.bytes` (1000000)"), "{error}");
+
+    declare(&session, "DLQ.large").await;
+    let app = start(&url(""), ListenerDef::new("numbers", async |_: u32| {}).queue("large")).await;
+    let mut config = native_client("large");
+    config.set("message.max.bytes", "3000000").set("compression.type", "lz4");
+    let (producer, consumer): (FutureProducer, StreamConsumer) =
+        (config.create().unwrap(), config.create().unwrap());
+    let header = Header { key: "trace", value: Some(binary) };
+    let record = FutureRecord::to("large").key(binary).payload(&payload);
+    producer.send(record.headers(OwnedHeaders::new().insert(header.clone())), TIMEOUT).await.unwrap();
+
+    consumer.subscribe(&["DLQ.large"]).unwrap();
+    let letter = or_timeout(consumer.recv()).await.unwrap();
+    assert!(letter.key() == Some(binary) && letter.payload() == Some(payload.as_bytes()));
+    assert!(letter.headers().unwrap().iter().any(|other| other == header));
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn creation_of_topics_can_be_turned_off() {
+    let session = connect(&url("&kafka.createTopics=false")).await.unwrap();
+    let error = send(&session, "managed", "m").await.unwrap_err().to_string();
+    assert!(error.contains("no topic `managed`"), "{error}");
+    declare(&connect(&url("")).await.unwrap(), "managed").await;
+    send(&session, "managed", "m").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn new_group_begins_at_the_start_position() {
+    send(&connect(&url("")).await.unwrap(), "history", "old").await.unwrap();
+    for (start, expected) in [
+        ("earliest", "old"),
+        ("2001-01-01T00:00:00Z", "old"),
+        ("latest", "latest"),
+        ("2999-01-01T00:00:00Z", "2999-01-01T00:00:00Z"),
+    ] {
+        let session = connect(&url(&format!("&kafka.start={start}&kafka.group.id={start}"))).await.unwrap();
+        let consumer = session.create_consumer(&queue("history")).await.unwrap();
+        send(&session, "history", start).await.unwrap();
+        assert_eq!(next_text(&consumer).await, expected);
+    }
+}

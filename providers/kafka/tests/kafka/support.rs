@@ -1,0 +1,108 @@
+//! The shared node, and clients for it.
+
+#[path = "../../../../tests/src/certificates.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+mod certificates;
+#[path = "../../../../tests/src/kafka.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
+pub(crate) mod fixture;
+#[path = "../../../../tests/src/rabbitmq.rs"]
+#[allow(dead_code, unreachable_pub, reason = "only `free_port` is needed")]
+mod ports;
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use corriere::prelude::*;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination, SendOptions};
+use rdkafka::ClientConfig;
+
+use self::certificates::Certificates;
+use self::fixture::Kafka;
+use self::ports::free_port;
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(crate) struct Server {
+    pub(crate) kafka: Kafka,
+    pub(crate) certificates: Certificates,
+    /// The port that requires TLS, a client certificate and a login as `shop`.
+    pub(crate) secure_port: u16,
+    /// The port whose clients are told to connect to `proxy_port`.
+    pub(crate) proxied_port: u16,
+    pub(crate) proxy_port: u16,
+}
+
+pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
+    let certificates = Certificates::generate();
+    let (ca, valid) = (certificates.path("ca"), certificates.path("valid"));
+    let (secure_port, proxied_port, proxy_port) = (free_port(), free_port(), free_port());
+    let listeners =
+        format!("PLAINTEXT://{{address}},CONTROLLER://{{controller}},SECURE://127.0.0.1:{secure_port}");
+    let (secure, package) = ("listener.name.secure", "org.apache.kafka.common.security");
+    let config = format!(
+        r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
+        advertised.listeners={listeners},PROXIED://127.0.0.1:{proxy_port}
+        listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL,PROXIED:PLAINTEXT
+        ssl.keystore.type=PEM
+        ssl.keystore.location={valid}
+        ssl.truststore.type=PEM
+        ssl.truststore.location={ca}
+        sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512
+        {secure}.ssl.client.auth=required
+        {secure}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required user_shop="secret";
+        {secure}.scram-sha-256.sasl.jaas.config={package}.scram.ScramLoginModule required;
+        {secure}.scram-sha-512.sasl.jaas.config={package}.scram.ScramLoginModule required;"#
+    );
+    let users = ["SCRAM-SHA-256=[name=shop,password=secret]", "SCRAM-SHA-512=[name=shop,password=secret]"];
+    let kafka = Kafka::start_with_users(1, &std::env::temp_dir(), &config, &users);
+    Server { kafka, certificates, secure_port, proxied_port, proxy_port }
+});
+
+/// Returns the node's URL. `options` is empty or starts with `&`.
+pub(crate) fn url(options: &str) -> String {
+    // A member learns of a rebalance with its next heartbeat.
+    format!("{}?kafka.heartbeat.interval.ms=200{options}", SERVER.kafka.url())
+}
+
+pub(crate) fn native_client(group: &str) -> ClientConfig {
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", SERVER.kafka.servers()).set("group.id", group);
+    config.set("auto.offset.reset", "earliest");
+    config
+}
+
+pub(crate) async fn or_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.unwrap()
+}
+
+pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = std::time::Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub(crate) async fn start(url: &str, listener: ListenerDef) -> Application {
+    let builder = Application::builder().set("connection_factories.main.url", url).listeners([listener]);
+    or_timeout(builder.start()).await.unwrap()
+}
+
+pub(crate) async fn connect(url: &str) -> Result<Session, corriere_core::Error> {
+    let connection = ConnectionFactory::from_url(url).unwrap().create_connection().await?;
+    connection.start()?;
+    connection.create_session(AcknowledgeMode::Auto).await
+}
+
+pub(crate) fn queue(name: &str) -> Destination {
+    Destination::queue(name).unwrap()
+}
+
+pub(crate) async fn send(session: &Session, name: &str, text: &str) -> Result<(), corriere_core::Error> {
+    session.send(&queue(name), &Message::text(text), &SendOptions::default()).await.map(drop)
+}
+
+pub(crate) async fn next_text(consumer: &Consumer) -> String {
+    or_timeout(consumer.receive()).await.unwrap().unwrap().as_text().unwrap().unwrap().to_owned()
+}
