@@ -10,6 +10,8 @@ mod nats;
 mod options;
 mod outbox;
 mod programs;
+#[cfg(feature = "providers")]
+mod providers;
 mod rabbitmq;
 mod saga;
 mod scaling;
@@ -54,6 +56,10 @@ pub(crate) enum Workload {
     /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a hand-written
     /// `lapin` loop.
     Rabbitmq(Load),
+    /// Measure the framework on Kafka or NATS.
+    #[cfg(feature = "providers")]
+    #[command(subcommand)]
+    Provider(providers::Scenario),
     /// Measure a stream on a NATS server that fsyncs each message.
     Nats {
         retention: nats::Retention,
@@ -137,6 +143,8 @@ impl Workload {
                 summary["fsyncs"] = result.batches.into();
                 Ok(summary)
             }
+            #[cfg(feature = "providers")]
+            Self::Provider(scenario) => scenario.measure(directory).await,
             Self::Rabbitmq(load) => rabbitmq::measure(load, directory).await,
             Self::Nats { retention, replicas, shape } => {
                 nats::measure(&shape, retention, replicas, directory).await

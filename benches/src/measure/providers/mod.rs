@@ -1,0 +1,38 @@
+//! Compares the framework on Kafka and NATS with hand-written loops on the same clients.
+
+mod kafka;
+mod nats;
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use serde_json::Value;
+
+use super::options::Load;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Scenario {
+    /// Measure a template and a listener on Kafka, and an `rdkafka` loop.
+    Kafka(Load),
+    /// Measure 64 workers and 1 worker on one Kafka partition, with 1,000 keys and a 10 ms handler.
+    KafkaKeys,
+    /// Measure a template and a listener on NATS, and an `async-nats` loop.
+    Nats(Load),
+}
+
+impl Scenario {
+    pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
+        if let Self::Kafka(load) | Self::Nats(load) = &self {
+            ensure!(
+                load.shape.batch == 1 && load.shape.url.is_none() && !load.json,
+                "the hand-written loops do not support --batch, --url and --json"
+            );
+        }
+        match self {
+            Self::Kafka(load) => Box::pin(kafka::measure(load, directory)).await,
+            Self::KafkaKeys => Box::pin(kafka::measure_keys(directory)).await,
+            Self::Nats(load) => Box::pin(nats::measure(load, directory)).await,
+        }
+    }
+}
