@@ -16,10 +16,10 @@ pub mod saga;
 pub mod testing;
 
 // Links the crate, which registers its URL schemes.
-#[cfg(feature = "nats")]
-use corriere_nats as _;
 #[cfg(feature = "kafka")]
 use corriere_kafka as _;
+#[cfg(feature = "nats")]
+use corriere_nats as _;
 #[cfg(feature = "rabbitmq")]
 use corriere_rabbitmq as _;
 

@@ -45,6 +45,9 @@ mod providers {}
 #[doc = include_str!("../../docs/guide/nats.md")]
 mod nats {}
 
+#[doc = include_str!("../../docs/guide/kafka.md")]
+mod kafka {}
+
 #[doc = include_str!("../../docs/guide/rabbitmq.md")]
 mod rabbitmq {}
 
