@@ -8,3 +8,5 @@ mod chaos;
 mod endurance;
 #[cfg(unix)]
 mod order_service;
+#[cfg(unix)]
+mod other_brokers;

@@ -31,7 +31,8 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
-    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip both tests.
+    /// Number of faults to inject into the simulated cluster, and into the real one. The NATS and Kafka clusters
+    /// each get a quarter as many. Use 0 to skip these tests.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
     /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
@@ -91,6 +92,14 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", cluster_faults.to_string())];
         let tests = workspace.cargo_test().args(["--test=cluster", "--test=cli"]).envs(env);
         tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
+
+        let faults = cluster_faults.div_ceil(4);
+        eprintln!("\n==> NATS and Kafka clusters, {faults} faults each, seed {first_seed}");
+        interop::install_nats(workspace)?;
+        interop::install_kafka(workspace)?;
+        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", faults.to_string())];
+        let test = ["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1", "other_brokers::"];
+        workspace.cargo_test().args(test).envs(env).run()?;
     }
 
     if minutes > 0 {

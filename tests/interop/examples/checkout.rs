@@ -238,6 +238,37 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     broker.stop().await;
 }
 
+/// Runs the unchanged example on the broker at `url`, until 50 orders are shipped or compensated.
+pub(super) async fn check_out_on(url: &str) {
+    let (mut orders, database) = (read_orders(DataSet::sample()), Database::postgres());
+    orders.truncate(50);
+    let program = start_checkout(&format!(
+        "connection_factories.default.url = '{url}'\ndata_sources.shop.url = '{}'",
+        database.url()
+    ));
+    let client = Application::builder().listeners([]).url(url).start().await.unwrap();
+    for order in &orders {
+        client.template().unwrap().convert_and_send_to("orders", order).await.unwrap();
+    }
+    client.stop().await;
+
+    // An order that was in stock ends with its shipment or its release, and with a refund if the bank approved too late.
+    let select = "SELECT COUNT(*) FROM \
+                  (SELECT order_id, string_agg(action, ' ' ORDER BY action) AS actions FROM ledger GROUP BY order_id) o \
+                  WHERE actions IN ('mail', 'charge mail reserve ship', 'charge mail refund release reserve') \
+                  OR (actions = 'mail release reserve' AND order_id % 10 = 3)";
+    let (pool, start) = (PgPool::connect(&database.url()).await.unwrap(), Instant::now());
+    loop {
+        let finished: i64 = sqlx::query_scalar(select).fetch_one(&pool).await.unwrap();
+        if finished == orders.len() as i64 {
+            break;
+        }
+        assert!(start.elapsed() < TIMEOUT, "{finished} orders have finished: {}", program.stderr());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    check_books(&pool, &orders).await;
+}
+
 async fn check_books(pool: &PgPool, orders: &[Order]) {
     let select = "SELECT order_id, string_agg(action, ' ' ORDER BY action), SUM(cents)::BIGINT, state_name \
                   FROM ledger JOIN corriere_saga ON instance_key = order_id::TEXT GROUP BY order_id, state_name";

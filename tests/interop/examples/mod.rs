@@ -13,6 +13,7 @@ pub(crate) mod program;
 mod chat;
 mod checkout;
 mod network;
+mod other_brokers;
 mod rabbitmq;
 mod replication;
 mod standby;
