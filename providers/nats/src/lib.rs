@@ -24,19 +24,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::Destination;
-use corriere_core::provider::{Capability, Provider, ProviderError, ProviderScheme};
-use corriere_provider_kit::{Context, Driver};
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::connection::Connection;
 use self::endpoint::{Endpoint, SCHEME, TLS_SCHEME};
 use self::link::NatsLink;
 
-inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
-inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
-
-fn open(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(corriere_provider_kit::provider(NatsDriver(Endpoint::parse(scheme, address)?)))
-}
+register_driver!(SCHEME, |address| Endpoint::parse(SCHEME, address).map(NatsDriver));
+register_driver!(TLS_SCHEME, |address| Endpoint::parse(TLS_SCHEME, address).map(NatsDriver));
 
 #[derive(Debug)]
 struct NatsDriver(Endpoint);

@@ -18,8 +18,8 @@ use crate::receiver::{Inbox, NatsReceiver, PullReceiver, Tag};
 pub(crate) struct NatsLink {
     connection: Arc<Connection>,
     publisher: Arc<Publisher>,
-    /// The inboxes of the temporary queues, by subject. They keep their messages while they have no consumer.
-    temporary_queues: Mutex<HashMap<String, Arc<Inbox>>>,
+    /// The inboxes of the temporary queues. They keep their messages while they have no consumer.
+    temporary_queues: Mutex<HashMap<Destination, Arc<Inbox>>>,
 }
 
 impl NatsLink {
@@ -29,10 +29,6 @@ impl NatsLink {
             connection,
             temporary_queues: Mutex::default(),
         }
-    }
-
-    fn subject(&self, destination: &Destination) -> String {
-        self.connection.endpoint.subjects.of(destination)
     }
 }
 
@@ -67,7 +63,7 @@ impl Link for NatsLink {
         if destination.is_topic() {
             return Ok(NatsReceiver::Inbox(Inbox::open(&self.connection, destination).await?));
         }
-        match self.temporary_queues.lock().get(&self.subject(destination)) {
+        match self.temporary_queues.lock().get(destination) {
             Some(inbox) => Ok(NatsReceiver::Inbox(Arc::clone(inbox))),
             None => Err(invalid_destination(destination, "the temporary queue does not exist")),
         }
@@ -78,20 +74,16 @@ impl Link for NatsLink {
         deleted.map_err(|failure| self.connection.error("cannot delete the subscription", failure))
     }
 
-    async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
-        // The name is the subject, so that other clients know where to reply.
-        let subject = self.subject(&proposed);
-        let destination = Destination::temporary(proposed.kind(), &subject)
-            .map_err(|error| invalid_destination(&proposed, &error.to_string()))?;
+    async fn create_temporary(&self, destination: Destination) -> Result<Destination, ProviderError> {
         if !destination.is_topic() {
             let inbox = Inbox::open(&self.connection, &destination).await?;
-            self.temporary_queues.lock().insert(subject, inbox);
+            self.temporary_queues.lock().insert(destination.clone(), inbox);
         }
         Ok(destination)
     }
 
     async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
-        let Some(inbox) = self.temporary_queues.lock().remove(&self.subject(destination)) else {
+        let Some(inbox) = self.temporary_queues.lock().remove(destination) else {
             return Ok(());
         };
         inbox.delete().await

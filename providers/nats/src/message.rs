@@ -14,6 +14,8 @@ use crate::error::rejected;
 
 /// The prefix of the headers that instruct the server. They apply to one send, so a forwarded message must not keep them.
 const SERVER_HEADER_PREFIX: &str = "Nats-";
+/// The header that tells other clients where to publish a reply.
+const REPLY_SUBJECT: &str = "jms-reply-subject";
 /// The limit of JetStream for the headers of a message.
 const MAX_HEADER_BYTES: usize = 65_535;
 /// The latest time that the server's nanosecond clock can hold, in the year 2262.
@@ -53,8 +55,7 @@ impl Record {
         Ok(record)
     }
 
-    /// Encodes a dead letter, which is neither delayed nor dropped as a duplicate. If the failure's description does
-    /// not fit, the letter gets the `original` headers.
+    /// Encodes a dead letter. If the failure's description does not fit, the letter gets the `original` headers.
     pub(crate) fn dead_letter(
         connection: &Connection,
         destination: &Destination,
@@ -80,6 +81,9 @@ impl Record {
             if !name.starts_with(SERVER_HEADER_PREFIX) && name != DELAY {
                 headers.insert(name, value);
             }
+        }
+        if let Some(reply_to) = &message.headers().reply_to {
+            headers.insert(REPLY_SUBJECT, connection.endpoint.subjects.of(reply_to));
         }
         // The id makes it safe to repeat a send that was not confirmed.
         headers.insert(NATS_MESSAGE_ID, connection.unique_id());
@@ -134,7 +138,7 @@ pub(crate) fn decode(destination: Destination, headers: &HeaderMap, payload: Byt
 }
 
 fn application_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
-    entries(headers).filter(|(name, _)| !name.starts_with(SERVER_HEADER_PREFIX))
+    entries(headers).filter(|(name, _)| !name.starts_with(SERVER_HEADER_PREFIX) && *name != REPLY_SUBJECT)
 }
 
 fn entries(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {

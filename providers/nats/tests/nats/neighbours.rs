@@ -17,7 +17,7 @@ fn shop() -> Config {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
-async fn native_client_gets_a_plain_reply_to_a_plain_request() {
+async fn native_client_requests_and_replies_with_plain_messages() {
     let nats = Nats::start(1, "");
     let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
     let consumer = consume(&session, "orders").await.unwrap();
@@ -33,10 +33,18 @@ async fn native_client_gets_a_plain_reply_to_a_plain_request() {
     assert_eq!(request.properties().get("_type"), Some(&Value::from("shop.Order")));
     let mut reply = Message::text("Köln");
     reply.set_property("count", 3).unwrap();
+    let temporary = session.create_temporary_queue().await.unwrap();
+    reply.headers_mut().reply_to = Some(temporary.destination().clone());
     send(&session, &request.headers().reply_to.as_ref().unwrap().to_string(), &reply).await.unwrap();
     let reply = or_timeout(replies.next()).await.unwrap();
     assert_eq!(reply.payload, "Köln");
-    assert_eq!(reply.headers.unwrap().get("count").unwrap().as_str(), "3");
+    let headers = reply.headers.unwrap();
+    assert_eq!(headers.get("count").unwrap().as_str(), "3");
+
+    let subject = headers.get("jms-reply-subject").unwrap().to_string();
+    jetstream.client().publish(subject, "thanks".into()).await.unwrap();
+    let consumer = session.create_consumer(temporary.destination()).await.unwrap();
+    assert_eq!(next(&consumer).await.message().body(), Message::bytes("thanks").body());
 }
 
 #[tokio::test(flavor = "multi_thread")]
