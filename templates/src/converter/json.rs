@@ -32,7 +32,8 @@ static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
 /// Serialises values as JSON text messages, and reads JSON from text or bytes messages.
 ///
 /// Outgoing messages have `content_type` set to `application/json`. If a text message without a JSON content
-/// type is read as a `String`, its text is returned verbatim instead of being parsed.
+/// type is read as a `String`, its text is returned verbatim instead of being parsed. So is the text of a bytes
+/// message without any content type, unless it starts with a quote.
 ///
 /// To write and check type ids, wrap this converter in a [`TypeIdConverter`](super::TypeIdConverter).
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use corriere_core::{Body, Message};
+use corriere_core::{Body, Message, Properties};
 use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
 use serde_json::Error;
 use serde_json::de::SliceRead;
@@ -44,6 +44,12 @@ impl<'de> JsonBody<'de> {
         let shape = match text {
             _ if bytes.is_empty() => Shape::Empty,
             Some(text) if !declares_format(message, "json") => Shape::Undeclared(text),
+            // The clients of Kafka and NATS send plain text as bytes without a content type.
+            None if message.properties().get(Properties::CONTENT_TYPE).is_none()
+                && !bytes.starts_with(b"\"") =>
+            {
+                str::from_utf8(bytes).map_or(Shape::Json, Shape::Undeclared)
+            }
             _ => Shape::Json,
         };
         Ok(Self { bytes, text, shape })

@@ -85,6 +85,13 @@ fn json_round_trips_through_text_messages_and_bytes_messages() {
 }
 
 #[test]
+fn json_converter_reads_a_string_from_undeclared_bytes_with_or_without_quotes() {
+    for body in ["hello", r#""hello""#] {
+        assert_eq!(converter("json").decode::<String>(&Message::bytes(body)).unwrap(), "hello");
+    }
+}
+
+#[test]
 fn json_converter_gives_same_result_with_and_without_type_erasure() {
     let json = JsonConverter::new();
     let order = Order { id: 7, lines: Vec::new() };
