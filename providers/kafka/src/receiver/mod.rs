@@ -397,6 +397,10 @@ impl Receiver for KafkaReceiver {
         Ok(())
     }
 
+    fn blocks_others(&self) -> bool {
+        true
+    }
+
     async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
         self.take_back(unsettled);
         self.update_positions();
