@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_core::provider::LagGauge;
 use corriere_core::{Message, Schedule};
 use futures_util::StreamExt;
 
@@ -95,4 +96,16 @@ async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_delet
     assert_fails(other.unsubscribe_shared("s").await, "is in use");
     consumer.close().await.unwrap();
     wait_until(async || other.create_shared_durable_consumer(&new, "s").await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn lag_is_the_number_of_undelivered_messages() {
+    let nats = Nats::start(1, "");
+    let (session, queue) = (connect(&nats.url()).await.unwrap(), destination("lagging"));
+    for _ in 0..3 {
+        send(&session, queue.name(), &Message::text("m")).await.unwrap();
+    }
+    let _consumer = session.create_consumer_with_prefetch(&queue, 0).await.unwrap();
+    wait_until(async || LagGauge::all().contains(&(queue.clone(), "".into(), 3))).await;
 }
