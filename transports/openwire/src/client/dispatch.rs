@@ -11,7 +11,7 @@ use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
 use super::subscription::{AckRange, Flow, Subscription};
-use crate::codec::structures::{AckType, FlushCommand, MessageId, MessagePull};
+use crate::codec::structures::{AckType, MessageId, MessagePull, ProducerAck};
 
 impl State {
     pub(super) fn mark_delivered(
@@ -34,8 +34,9 @@ impl State {
 
     /// Returns a receipt that completes when the broker has read all earlier commands.
     fn round_trip(&mut self) -> Receipt {
-        let flush = FlushCommand { response_required: true, ..FlushCommand::default() };
-        self.request(flush, RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
+        // ActiveMQ and Artemis both confirm this command and ignore it. Artemis rejects a `FlushCommand`.
+        let ignored = ProducerAck { response_required: true, ..ProducerAck::default() };
+        self.request(ignored, RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
     }
 
     pub(super) fn grant(&mut self, id: SubscriptionId, granted: u32) -> Result<Receipt, ProviderError> {

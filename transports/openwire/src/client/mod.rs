@@ -14,10 +14,10 @@
 //! | transacted send | asynchronous message, periodically synchronous | immediately, or on response |
 //! | other send | synchronous message | on response |
 //! | acknowledge | one `MessageAck` per contiguous range | on response, or immediately in a transaction |
-//! | mark delivered | DELIVERED ack when the window needs it (Corriere: always) | on response (ActiveMQ: to a `FlushCommand`) |
+//! | mark delivered | DELIVERED ack when the window needs it (Corriere: always) | on response (ActiveMQ: to a `ProducerAck`) |
 //! | begin, commit, rollback | `TransactionInfo` | on response (begin: immediately) |
 //! | grant credit | one `MessagePull` per message (Corriere: per grant) | immediately |
-//! | drain | no-wait `MessagePull` (ActiveMQ with prefetch: `FlushCommand`) | on an empty dispatch (`FlushCommand`: on response; messages may still be in flight) |
+//! | drain | no-wait `MessagePull` (ActiveMQ with prefetch: `ProducerAck`) | on an empty dispatch (`ProducerAck`: on response; messages may still be in flight) |
 //! | browse | `ConsumerInfo` (ActiveMQ: prefetched and buffered until there is credit) | on response |
 //! | create or delete a temporary destination | `DestinationInfo` | on response |
 //! | watch events | an advisory consumer | after existing destinations are reported |
