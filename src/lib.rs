@@ -40,6 +40,7 @@
 //! | Run a function every night or every few seconds | [`scheduled`] |
 //! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
+//! | Support another broker | `provider` and `conformance` (features of the same names) |
 
 // Labels each optional item with its Cargo feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -56,6 +57,8 @@ pub mod beans;
 #[cfg(feature = "embedded")]
 pub mod broker;
 pub mod config;
+#[cfg(feature = "conformance")]
+pub mod conformance;
 pub mod core;
 pub mod listener;
 pub mod listener_container;
@@ -64,6 +67,8 @@ mod macro_examples;
 pub mod middleware;
 pub mod observability;
 pub mod prelude;
+#[cfg(feature = "provider")]
+pub mod provider;
 #[cfg(feature = "sql")]
 pub mod sql;
 pub mod templates;

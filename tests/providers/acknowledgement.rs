@@ -11,11 +11,9 @@ use crate::peer::{
 
 over_each_peer! {
     auto_mode_acknowledges_a_message_when_it_is_received,
-    client_ack_acknowledges_all_messages_received_by_the_session
-        as "Acknowledgement: client",
+    client_ack_acknowledges_all_messages_received_by_the_session,
     recover_redelivers_in_order,
-    individual_mode_acknowledges_only_the_specified_message
-        as "Acknowledgement: individual",
+    individual_mode_acknowledges_only_the_specified_message,
     dups_ok_mode_acknowledges_received_messages,
     topic_consumer_does_not_stall_in_any_ack_mode,
     close_flushes_batched_acks,

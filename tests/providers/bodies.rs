@@ -9,8 +9,7 @@ use corriere_core::{Body, DeliveryMode, Message, Priority, SendOptions, Value};
 use crate::peer::{Peer, next, or_timeout};
 
 over_each_peer! {
-    all_body_and_property_types_round_trip
-        as "Messages: all JMS body and property types",
+    all_body_and_property_types_round_trip,
     headers_round_trip,
     ten_megabyte_body_round_trips,
     send_with_an_oversized_header_fails_but_the_connection_stays_open,

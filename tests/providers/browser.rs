@@ -12,7 +12,6 @@ over_each_peer! {
     closing_browser_early_leaves_queue_unchanged,
     browsing_topic_is_rejected,
     long_queue_is_browsed_in_order
-        as "Consumers: queue browsers"
         except RabbitMq "Unsupported(Browse)",
 }
 

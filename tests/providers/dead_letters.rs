@@ -11,8 +11,7 @@ use crate::peer::{
 };
 
 over_each_peer! {
-    message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
-        as "Redelivery: dead letters with the failure cause",
+    message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit,
     message_that_the_client_explicitly_dead_letters_is_not_redelivered,
     dead_letter_preserves_headers_and_properties,
     message_is_dead_lettered_on_first_failure_if_maximum_redeliveries_is_zero,

@@ -9,8 +9,7 @@ use crate::peer::{
 };
 
 over_each_peer! {
-    durable_subscription_retains_messages_while_its_subscriber_is_offline
-        as "Topics: durable subscriptions",
+    durable_subscription_retains_messages_while_its_subscriber_is_offline,
     durable_subscriber_resumes_after_reconnecting_in_every_ack_mode,
     rollback_redelivers_messages_with_a_higher_delivery_count,
     unsubscribe_discards_retained_messages,

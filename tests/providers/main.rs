@@ -1,5 +1,5 @@
-//! The provider conformance suite. It runs the same client tests against the embedded broker (`vm:`), Corriere
-//! over `tcp:`, ActiveMQ and RabbitMQ, and generates the capability table of the user guide.
+//! The JMS details beyond the [`conformance`] suite. The same client tests run against the embedded broker (`vm:`), Corriere
+//! over `tcp:`, ActiveMQ and RabbitMQ, and generate a capability table of the user guide.
 //!
 //! Each scenario takes a [`Peer`], and [`over_each_peer`] generates one test per broker. Where the brokers
 //! differ in a detail, the scenario branches on the peer and asserts each behaviour.
@@ -17,6 +17,7 @@ mod broker_crash;
 mod browser;
 mod close;
 mod concurrency;
+mod conformance;
 mod connect;
 mod consumer_crash;
 mod dead_letters;

@@ -9,7 +9,6 @@ use crate::peer::{Peer, next, or_timeout};
 
 over_each_peer! {
     valid_property_names_round_trip_and_invalid_names_are_rejected
-        as "Messages: groups (`JMSXGroupID`)"
         except RabbitMq "Unsupported(MessageGroups)",
     invalid_property_names_round_trip_if_set_without_validation,
     property_types_round_trip_and_follow_the_jms_conversion_table

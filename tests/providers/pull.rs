@@ -13,8 +13,7 @@ use crate::peer::{
 
 over_each_peer! {
     pull_consumer_gets_no_messages_unless_it_calls_receive,
-    receive_no_wait_pulls_one_message
-        as "Consumers: pull (prefetch 0)",
+    receive_no_wait_pulls_one_message,
     concurrent_receives_pull_one_message_each,
     pull_consumer_keeps_receiving_while_earlier_messages_are_unacked,
     cancelled_pull_loses_no_message,

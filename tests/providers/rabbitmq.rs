@@ -7,7 +7,7 @@ use std::time::Duration;
 use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{LagGauge, ProviderError};
 use corriere_core::{ConnectionFactory, Destination, Error, SendOptions};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::log_capture::LogCapture;
@@ -53,7 +53,7 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
     for url in [UNREACHABLE, &format!("failover:({UNREACHABLE})")] {
         for (listener, feature) in [
             (double().queue("q").set("selector", "a = 1"), "message selectors"),
-            (double().queue("q?consumer.exclusive=true"), "exclusive consumers"),
+            (double().queue("q?consumer.priority=5"), "consumer priorities"),
             (double().queue("orders.>"), "wildcards in queue names"),
             (double().queue("q").set("send_to", "topic://VirtualTopic.t"), "virtual topics"),
         ] {
@@ -93,6 +93,26 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
     let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn exclusive_consumer_is_rejected_on_a_queue_without_a_single_active_consumer() {
+    let peer = Peer::rabbitmq();
+    peer.send_numbered(&peer.queue("q"), 1).await;
+    let (exclusive, session) = (peer.queue("q?consumer.exclusive=true"), peer.session(Auto).await);
+    let error = or_timeout(session.create_consumer(&exclusive)).await.unwrap_err();
+    assert!(error.to_string().contains("x-single-active-consumer"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn lag_is_the_number_of_ready_messages() {
+    let peer = Peer::rabbitmq();
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    peer.send_numbered(&q, 3).await;
+    let _consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
+    wait_until("the lag is 3", || LagGauge::all().contains(&(q.clone(), "".into(), 3))).await;
 }
 
 /// Listener containers rely on this behaviour: a busy worker closes its consumer so that other workers can

@@ -18,12 +18,9 @@ over_each_peer! {
     transaction_can_receive_more_messages_than_the_prefetch_size,
     two_consumers_share_queue,
     listener_failure_causes_redelivery,
-    expired_prefetched_messages_are_skipped
-        as "Messages: expiry",
-    topic_delivers_to_all_active_subscribers
-        as "Topics: non-durable subscriptions",
-    no_local_skips_own_messages
-        as "Topics: `no_local`",
+    expired_prefetched_messages_are_skipped,
+    topic_delivers_to_all_active_subscribers,
+    no_local_skips_own_messages,
 }
 
 async fn receive_returns_none_on_timeout(peer: &Peer) {

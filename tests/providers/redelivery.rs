@@ -12,11 +12,9 @@ use crate::peer::{
 };
 
 over_each_peer! {
-    failed_message_is_redelivered_before_later_ones
-        as "Redelivery: in the original order",
+    failed_message_is_redelivered_before_later_ones,
     redelivery_delay_blocks_only_the_consumer_that_failed,
-    non_blocking_redelivery_lets_later_messages_overtake_a_failed_message
-        as "Redelivery: non-blocking",
+    non_blocking_redelivery_lets_later_messages_overtake_a_failed_message,
     message_is_redelivered_after_delay,
     delivery_count_outlasts_the_connection
         as "Redelivery: exact count after a consumer restart"

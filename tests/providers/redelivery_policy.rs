@@ -15,8 +15,7 @@ use crate::peer::{
 
 over_each_peer! {
     initial_delay_applies_only_to_the_first_redelivery,
-    backoff_multiplies_delay
-        as "Redelivery: delay and backoff",
+    backoff_multiplies_delay,
     backoff_is_capped_at_maximum_delay,
     message_is_never_dead_lettered_if_redeliveries_are_unlimited,
     rollback_applies_redelivery_delay,

@@ -19,10 +19,8 @@ over_each_peer! {
         as "Topics: retroactive consumers"
         except RabbitMq "Unsupported(RetroactiveConsumers)",
     shared_subscription_divides_messages_among_connections
-        as "Topics: shared subscriptions"
         except ActiveMq "Unsupported(SharedSubscriptions)",
-    wildcard_subscriber_receives_from_matching_topics
-        as "Destinations: wildcards in topic names",
+    wildcard_subscriber_receives_from_matching_topics,
     composite_send_reaches_each_member
         as "Destinations: composite destinations"
         except RabbitMq "Unsupported(CompositeDestinations)",

@@ -84,9 +84,6 @@ pub(crate) async fn run(id: (&str, &str), peer: &Peer, steps: impl AsyncFnOnce(&
 
 #[test]
 fn capability_table_in_the_guide_is_up_to_date() {
-    const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/providers.md");
-    const HEADER: &str = "| Capability | Embedded | Corriere over TCP | ActiveMQ | RabbitMQ |\n| --- | --- | --- | --- | --- |\n";
-
     let row = |scenario: &Scenario| {
         let cells = [Kind::Vm, Kind::Corriere, Kind::ActiveMq, Kind::RabbitMq]
             .map(|kind| if scenario.expected_failure(kind).is_some() { "**No**" } else { "Yes" });
@@ -95,11 +92,22 @@ fn capability_table_in_the_guide_is_up_to_date() {
     let mut rows: Vec<_> =
         inventory::iter::<Scenario>().filter(|it| !it.capability.is_empty()).map(row).collect();
     rows.sort();
+    check_table(&["Embedded", "Corriere over TCP", "ActiveMQ", "RabbitMQ"], &rows);
+}
+
+/// Compares `rows` with the guide's table for `brokers`, or replaces its rows if `CONFIG_DOCS` is `overwrite`.
+pub(crate) fn check_table(brokers: &[&str], rows: &[String]) {
+    const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/providers.md");
+    // Two tests rewrite the file.
+    static FILE: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _guard = FILE.lock();
+    let header =
+        format!("| Capability | {} |\n| --- |{}\n", brokers.join(" | "), " --- |".repeat(brokers.len()));
     let guide = std::fs::read_to_string(PATH).unwrap();
-    let (before, rest) = guide.split_once(HEADER).unwrap();
+    let (before, rest) = guide.split_once(&header).unwrap();
     let (table, after) = rest.split_once("\n\n").unwrap();
     if std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
-        std::fs::write(PATH, format!("{before}{HEADER}{}\n\n{after}", rows.join("\n"))).unwrap();
+        std::fs::write(PATH, format!("{before}{header}{}\n\n{after}", rows.join("\n"))).unwrap();
     } else {
         assert_eq!(table.lines().collect::<Vec<_>>(), rows, "run this test with CONFIG_DOCS=overwrite");
     }

@@ -9,7 +9,6 @@ use crate::peer::{Peer, or_timeout};
 
 over_each_peer! {
     template_schedules_lists_and_cancels_messages
-        as "Messages: scheduled delivery"
         except RabbitMq "Scheduling",
 }
 

@@ -9,13 +9,12 @@ over_each_peer! {
     selectors_filter_messages_for_queue_consumers_topic_subscribers_and_browsers
         except RabbitMq "Unsupported",
     broker_evaluates_selector_expressions
-        as "Consumers: selectors"
         except RabbitMq "Unsupported(Selectors)",
     changing_the_selector_recreates_a_durable_subscription
         except RabbitMq "Unsupported(Selectors)",
     exclusive_and_priority_options_determine_which_consumer_gets_messages
-        as "Consumers: exclusive consumers and priorities"
-        except RabbitMq "does not support exclusive consumers",
+        as "Consumers: priorities, and exclusive beside ordinary consumers"
+        except RabbitMq "already consumes it without `consumer.exclusive`",
 }
 
 /// Sends two text messages. The first, `plain`, has default headers. The second, `marked`, has a correlation

@@ -16,10 +16,8 @@ over_each_peer! {
     temporary_queue_cannot_be_deleted_while_in_use_and_rejects_sends_once_deleted,
     client_is_notified_of_existing_new_and_deleted_temporary_destinations
         except RabbitMq "Unsupported(Events)",
-    message_sent_to_a_temporary_topic_reaches_all_consumers
-        as "Destinations: temporary topics",
-    temporary_reply_queue_can_be_reused_for_many_requests
-        as "Destinations: temporary queues for request/reply",
+    message_sent_to_a_temporary_topic_reaches_all_consumers,
+    temporary_reply_queue_can_be_reused_for_many_requests,
 }
 
 /// Creates a temporary queue or topic. Returns `None` if the broker does not support temporary destinations.

@@ -9,8 +9,7 @@ use crate::peer::{
 
 over_each_peer! {
     commit_applies_acks_and_sends,
-    rollback_redelivers_received_messages_in_order_and_discards_sent_messages
-        as "Transactions: commit and rollback",
+    rollback_redelivers_received_messages_in_order_and_discards_sent_messages,
     closing_a_session_rolls_back_its_transaction,
     commit_acknowledges_messages_received_by_a_closed_consumer,
     consecutive_transactions_are_independent,

@@ -7,7 +7,6 @@ use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first, next, nth, receive_summarie
 
 over_each_peer! {
     rollback_redelivers_and_commit_consumes
-        as "Transactions: XA"
         except RabbitMq "Unsupported(DistributedTransactions)",
     suspended_and_joined_work_commits_with_its_branch
         except RabbitMq "Unsupported(DistributedTransactions)",

@@ -42,6 +42,9 @@ mod xa {}
 #[doc = include_str!("../../docs/guide/providers.md")]
 mod providers {}
 
+#[doc = include_str!("../../docs/guide/writing-a-provider.md")]
+mod writing_a_provider {}
+
 #[doc = include_str!("../../docs/guide/nats.md")]
 mod nats {}
 
