@@ -28,6 +28,10 @@ const MQTT: &str = "corriere-mqtt";
 const HTTP: &str = "corriere-http";
 const XMPP: &str = "corriere-xmpp";
 const RABBITMQ: &str = "corriere-rabbitmq";
+const NATS: &str = "corriere-nats";
+const KAFKA: &str = "corriere-kafka";
+const KIT: &str = "corriere-provider-kit";
+const CONFORMANCE: &str = "corriere-conformance";
 const BRIDGE: &str = "corriere-bridge";
 const DISCOVERY: &str = "corriere-discovery";
 const CONTAINER: &str = "corriere-container";
@@ -60,7 +64,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let directory = package.manifest_path.iter().nth_back(2);
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" | "corriere-ui-tests" | "corriere-workspace-hack" => (&[], &[]),
-        STORE | TEMPLATES | NET => (&[CORE], &[]),
+        STORE | TEMPLATES | NET | KIT | CONFORMANCE => (&[CORE], &[]),
         BROKER | JOURNAL => (&[CORE, STORE], &[]),
         CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
         SQL => (&[CORE, STORE, TEMPLATES], &[JOURNAL]),
@@ -70,17 +74,21 @@ fn layer_violations(package: &Package) -> Vec<String> {
             &[CORE, TEMPLATES, CONFIG],
             &[
                 STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ,
-                BRIDGE, DISCOVERY,
+                NATS, KAFKA, BRIDGE, DISCOVERY,
             ],
         ),
-        FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[STORE, JOURNAL, BROKER, NET, ADMIN, SQL]),
+        FACADE => (
+            &[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS],
+            &[STORE, JOURNAL, BROKER, NET, ADMIN, SQL, KIT, CONFORMANCE],
+        ),
         "corriere-server" => {
             (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION])
         }
         "corriere-examples" | "checkout" | "reminders" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => return Vec::new(),
-        _ if matches!(directory, Some("transports" | "providers")) => (&[CORE, NET], &[]),
+        _ if directory == Some("providers") => (&[CORE, NET, KIT], &[]),
+        _ if directory == Some("transports") => (&[CORE, NET], &[]),
         _ => return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())],
     };
     package
@@ -158,7 +166,7 @@ mod tests {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);
-        assert_eq!(layer_violations(&package).len(), 15);
+        assert_eq!(layer_violations(&package).len(), 17);
     }
 
     #[test]

@@ -92,6 +92,8 @@ const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
+const ARTEMIS_TEST: &str = "artemis_conforms";
+
 /// The variable that sets the duration of each chaos scenario.
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 
@@ -108,10 +110,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     install_kafka(workspace)?;
     build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
-    let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
-        let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
+        let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored", "--skip", ARTEMIS_TEST]);
         if shell.var_os(ORDERS_VARIABLE).is_none() {
             eprintln!(
                 "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"
@@ -120,7 +121,26 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         }
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
-    dist::test(workspace)?;
+    dist::test(workspace)
+}
+
+/// Runs the conformance suite on Artemis.
+pub(crate) fn run_on_artemis(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
+    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))?;
+    let jars = workspace.metadata.target_directory.join("artemis");
+    // The jars of an earlier version would stay on the class path.
+    shell.remove_path(&jars)?;
+    cmd!(shell, "mvn -q -B -f tests/providers/artemis/pom.xml {COPY_JARS_GOAL} -DoutputDirectory={jars}")
+        .run()?;
+    let suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", ARTEMIS_TEST]);
+    run_tests(suite.env("CORRIERE_ARTEMIS", jars))
+}
+
+/// Repeats the RabbitMQ provider's tests on RabbitMQ 4.
+pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
+    install_missing(&workspace.shell, |package| matches!(package, "python3-pika" | "iproute2"))?;
+    let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")

@@ -125,6 +125,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             ("CORRIERE_KILLS", 30.to_string()),
         ];
         workspace.cargo_test().args(test).envs(env).run()?;
+
+        eprintln!("\n==> providers on RabbitMQ 4 and Artemis");
+        interop::run_on_rabbitmq4(workspace)?;
+        interop::run_on_artemis(workspace)?;
     }
 
     if chaos_minutes > 0 {
