@@ -17,17 +17,17 @@ pub(super) const SCHEMA: Schema = Schema {
     versions: &[
         &[
             "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
-         message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
-         attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
-         message {blob} NOT NULL)",
+             message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
+             attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
+             message {blob} NOT NULL)",
             "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
             "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
             "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
-         expires_at BIGINT NOT NULL)",
+             expires_at BIGINT NOT NULL)",
             "DELETE FROM corriere_outbox_lease",
             "INSERT INTO corriere_outbox_lease VALUES (1, '', 0)",
             "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
-         processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
+             processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
             "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
         ],
         &[
@@ -35,7 +35,7 @@ pub(super) const SCHEMA: Schema = Schema {
             "ALTER TABLE corriere_outbox ADD COLUMN due_at BIGINT NOT NULL DEFAULT 0",
             "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
             "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
-         completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
+             completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
         ],
     ],
 };
