@@ -84,7 +84,8 @@ pub trait Link: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns [`ProviderError::ResourceExhausted`], here or from the [`Confirm`], if waiting may help. Such an error
-    /// does not cost a listener's input a delivery attempt.
+    /// does not cost a listener's input a delivery attempt. Use it or [`ProviderError::ConnectionLost`] during an
+    /// outage, because any other error counts as a failure of the message.
     async fn publish(&self, batch: Batch<Self::Record>) -> Result<Confirm, ProviderError>;
 
     /// Creates the queue or subscription if necessary, and opens it. A subscription must receive every message
@@ -103,7 +104,8 @@ pub trait Link: Send + Sync + 'static {
         Err(ProviderError::Unsupported(Capability::DurableSubscriptions))
     }
 
-    /// Creates a temporary destination, and returns it with its final name.
+    /// Creates a temporary destination, and returns it. Keep the proposed name if the provider is used with
+    /// `failover:`, which recreates the destination under that name.
     ///
     /// # Errors
     /// Fails if the broker rejects the destination.

@@ -172,6 +172,12 @@ impl<T> Backlog<T> {
         }
     }
 
+    pub(super) fn end_delay(&mut self, due: Instant, arrival: u64) {
+        if let Some(entry) = self.delayed.remove(&(due, arrival)) {
+            self.make_ready(entry);
+        }
+    }
+
     pub(super) fn next_redelivery(&self) -> Option<Instant> {
         self.delayed.first_key_value().map(|((due, _), _)| *due)
     }

@@ -35,6 +35,8 @@ pub(super) struct Consumer<T> {
     is_active: bool,
     /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
     blocked_until: Option<Instant>,
+    /// The delayed messages that wait only to slow this consumer down, by due time and arrival.
+    throttled: Vec<(Instant, u64)>,
     epoch: u32,
     last_number: u64,
     /// The dispatched messages that the application is not known to have received, with their delivery numbers.
@@ -55,6 +57,7 @@ impl<T> Consumer<T> {
             is_exclusive: subscribe.is_exclusive,
             is_active: false,
             blocked_until: None,
+            throttled: Vec::new(),
             epoch: 0,
             last_number: 0,
             prefetched: VecDeque::new(),
@@ -111,6 +114,15 @@ impl<T> Consumer<T> {
         }
     }
 
+    fn close(&mut self, backlog: &mut Backlog<T>) {
+        self.is_open = false;
+        self.recall(backlog);
+        // Otherwise the recalled messages would overtake these.
+        for (due, arrival) in self.throttled.drain(..) {
+            backlog.end_delay(due, arrival);
+        }
+    }
+
     fn recall(&mut self, backlog: &mut Backlog<T>) {
         self.granted += self.prefetched.len();
         self.prefetched_bytes = 0;
@@ -146,15 +158,13 @@ impl<T> Window<T> {
             Command::CloseSubscription { subscription, last_delivered } => {
                 if let Some(consumer) = self.consumers.get_mut(&subscription) {
                     consumer.mark_delivered(last_delivered);
-                    consumer.recall(&mut self.backlog);
-                    consumer.is_open = false;
+                    consumer.close(&mut self.backlog);
                 }
                 self.activate_consumers();
             }
             Command::CloseSession { session } => {
                 for consumer in self.consumers.values_mut().filter(|consumer| consumer.session == session) {
-                    consumer.recall(&mut self.backlog);
-                    consumer.is_open = false;
+                    consumer.close(&mut self.backlog);
                     for mut entry in take(&mut consumer.delivered).into_values() {
                         entry.attempts.count_failure();
                         if consumer.policy.is_exhausted(entry.attempts.failures()) {
@@ -225,6 +235,9 @@ impl<T> Window<T> {
                     let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
                     if !consumer.policy.non_blocking {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
+                        if matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken) {
+                            consumer.throttled.push((due, entry.arrival));
+                        }
                     } else if matches!(outcome, FailureOutcome::Counted(_)) && entry.incoming.key.is_none() {
                         self.backlog.retries.push((due, entry.arrival));
                     }
@@ -240,7 +253,9 @@ impl<T> Window<T> {
     pub(crate) fn dispatch(&mut self, now: Instant) {
         self.backlog.end_delays(now);
         for consumer in self.consumers.values_mut() {
-            consumer.blocked_until.take_if(|until| *until <= now);
+            if consumer.blocked_until.take_if(|until| *until <= now).is_some() {
+                consumer.throttled.clear();
+            }
         }
         self.assign_ready();
     }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use corriere_core::provider::{Ack, AckKind, Command, Credit, SubscriptionKind};
+use corriere_core::provider::{Ack, AckKind, CauseKind, Command, Credit, SubscriptionKind};
 use corriere_core::{Destination, SessionId};
 use tokio::time::Instant;
 
@@ -97,6 +97,17 @@ fn revoked_messages_are_neither_acknowledged_nor_redelivered() {
     settle(&mut window, 1, 1, AckKind::Standard);
     settle(&mut window, 1, 2, retry_in_an_hour());
     assert!(window.is_empty() && window.backlog.acks.is_empty() && window.backlog.keys.is_empty());
+}
+
+#[test]
+fn delay_for_a_full_destination_ends_with_its_consumer() {
+    let mut window = window(true);
+    push(&mut window, &["a", "b"]);
+    let cause = Cause::failure("full").with_kind(CauseKind::Resource);
+    settle(&mut window, 1, 1, AckKind::Redelivered { delay: Some(HOUR), cause });
+    window.apply(Command::CloseSession { session: SessionId(1) }, Instant::now());
+    window.dispatch(Instant::now());
+    assert_eq!(dispatched(&mut window), ["1:a", "1:b", "2:a", "2:b"]);
 }
 
 #[test]
