@@ -204,6 +204,12 @@ pub trait Receiver: Send + 'static {
         false
     }
 
+    /// Returns `true` to stay open without consumers, because opening is slow and a template's next receive may
+    /// follow. The kit asks again each time that [`Self::receive`] returns.
+    fn lingers(&self) -> bool {
+        false
+    }
+
     /// Asks the broker to count a delivery and to redeliver the message after `delay`. Returns `false` if it cannot,
     /// in which case the message waits in the window. The kit offers only failures that count as an attempt, under a
     /// non-blocking policy, of messages without a key.

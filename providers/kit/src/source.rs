@@ -307,7 +307,7 @@ impl<L: Link> Task<L> {
     }
 
     fn is_idle(&self) -> bool {
-        if self.window.has_consumers() {
+        if self.window.has_consumers() || self.receiver.lingers() {
             return false;
         }
         let awaits_redelivery = self.window.next_wakeup().is_some() && !self.config.subscription.is_private();

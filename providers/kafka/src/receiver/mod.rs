@@ -34,6 +34,8 @@ const LAG_INTERVAL: Duration = Duration::from_secs(5);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receive that does not wait for messages still waits to join the group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a member stays in its group without consumers. By default, a broker delays a new join by 3 s.
+const LINGER: Duration = Duration::from_secs(2);
 /// The number of records that one partition supplies before the next has its turn.
 const RECORDS_PER_ROUND: usize = 256;
 
@@ -49,6 +51,8 @@ pub(crate) struct KafkaReceiver {
     /// The index of the partition that last supplied records.
     cursor: usize,
     has_joined: bool,
+    /// The last time at which the receiver had a consumer.
+    last_used: Instant,
     /// The time at which the revoked partitions are given up, even if they have unsettled records.
     handover_deadline: Option<Instant>,
     /// The commit that is in flight. There is at most one, so that they cannot overtake each other.
@@ -101,6 +105,7 @@ impl KafkaReceiver {
             wake,
             cursor: 0,
             has_joined: false,
+            last_used: Instant::now(),
             handover_deadline: None,
             commit: None,
             has_commit_failed: false,
@@ -379,6 +384,9 @@ impl Receiver for KafkaReceiver {
     }
 
     async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        if window.has_consumers() {
+            self.last_used = Instant::now();
+        }
         if let Err(error) = self.member.poll() {
             self.tolerate(&error)?;
         }
@@ -399,6 +407,10 @@ impl Receiver for KafkaReceiver {
 
     fn blocks_others(&self) -> bool {
         true
+    }
+
+    fn lingers(&self) -> bool {
+        !self.subscription.destination.is_topic() && self.last_used.elapsed() < LINGER
     }
 
     async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
