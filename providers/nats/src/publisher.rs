@@ -76,7 +76,7 @@ impl Publisher {
         let subject = record.subject.as_str();
         match Box::pin(streams::find(&self.connection, subject)).await {
             Ok(found) if found.is_empty() => {
-                _ = Box::pin(streams::declare(&self.connection, destination)).await?
+                Box::pin(streams::declare(&self.connection, destination)).await?;
             }
             Err(failure) if !failure.is_denied() => return Err(failure),
             _ => {}
