@@ -20,18 +20,14 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::Destination;
-use corriere_core::provider::{Capability, Provider, ProviderError, ProviderScheme};
-use corriere_provider_kit::{Context, Driver, provider};
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::link::KafkaLink;
 use self::settings::{SCHEME, Settings, TLS_SCHEME};
 
-inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
-inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
-
-fn open(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(provider(KafkaDriver(Settings::parse(scheme, address)?)))
-}
+register_driver!(SCHEME, |address| Settings::parse(SCHEME, address).map(KafkaDriver));
+register_driver!(TLS_SCHEME, |address| Settings::parse(TLS_SCHEME, address).map(KafkaDriver));
 
 #[derive(Debug)]
 struct KafkaDriver(Settings);
