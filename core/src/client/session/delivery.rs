@@ -187,6 +187,8 @@ impl Delivery {
     /// }
     /// ```
     ///
+    /// On RabbitMQ, NATS and Kafka, this method does not wait for the broker, so a crash can still cause a redelivery.
+    ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed or transacted, or if the message is already
     /// settled. Returns [`Error::Provider`] if the broker does not confirm the ack.
