@@ -14,7 +14,7 @@ const CORRELATION_ID: &str = "JMSCorrelationID";
 /// The headers that belong to one message. A copy could make an output unreadable, late or a duplicate.
 const RESERVED_NAMES: [&str; 4] =
     [Properties::CONTENT_TYPE, Properties::TYPE_NAME, JOB_ID, BRIDGE_DUPLICATE_ID];
-const RESERVED_PREFIXES: [&str; 4] = ["JMS", "AMQ_", "_AMQ_", "corriere"];
+const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ_", "ActiveMQ.", "corriere", "$corriere"];
 
 /// Copies headers from a handler's input to the outputs that lack them.
 #[derive(Debug)]
