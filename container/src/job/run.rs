@@ -45,7 +45,7 @@ impl Job {
         }
         let run = self.begin(occurrence).await?;
         let mut completed = occurrence;
-        if is_exclusive && occurrence != NEVER {
+        if is_exclusive {
             let progress = in_time(self.load()).await?;
             if progress.covers(occurrence) {
                 run.succeed(NEVER).await;
