@@ -159,7 +159,7 @@ impl Translator {
             let mut limit = self.size(memory, "limit");
             if let Some(percent) = self.positive(memory, "percentOfJvmHeap") {
                 let advice = "there is no JVM, so a heap of 1 GiB is assumed; adjust `broker.memory_limit`";
-                self.change(memory, "percentOfJvmHeap", advice);
+                self.note(memory, "percentOfJvmHeap", advice);
                 limit = Some(percent.min(100) * 1024 / 100 * MIB);
             }
             if let Some(limit) = limit {

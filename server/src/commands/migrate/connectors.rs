@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use corriere_core::DestinationPattern;
 
 use super::output::{array, check, quote};
-use super::translator::{Translator, encode, everything, split_list};
+use super::translator::{Access, Translator, encode, everything, split_list};
 use super::xml::Element;
 
 /// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.` prefix.
@@ -94,7 +94,7 @@ impl Translator {
             return None;
         }
         if scheme.starts_with("ws") {
-            self.change(
+            self.note(
                 connector,
                 "uri",
                 "browsers are refused until you add `allowedOrigins=ORIGIN` to the URL",
@@ -140,16 +140,28 @@ impl Translator {
             options.push(format!("auto.protocols={}", served.join(",")));
         }
 
+        Some(url(self.listen_host(connector, host), &options))
+    }
+
+    /// Returns `host` if other machines may reach the broker, and otherwise a loopback address.
+    fn listen_host<'a>(&mut self, connector: &Element, host: &'a str) -> &'a str {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) || self.users.is_some() {
-            return Some(url(host, &options));
+        if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) {
+            return host;
         }
-        let advice = format!(
-            "listens on 127.0.0.1 instead of {host}, because the broker has no users; add them with `corriere user \
-             add`, set `broker.users_file` and restore the address"
-        );
-        self.change(connector, "uri", advice);
-        Some(url("127.0.0.1", &options))
+        let reason = match self.access {
+            Some(Access::Loopback) => return "127.0.0.1",
+            _ if self.has_unknown_plugin => {
+                "a plugin that is not translated may restrict access; replace its rules, remove it from the file, and \
+                 run this command again"
+            }
+            Some(Access::Users | Access::Anonymous) => return host,
+            None => {
+                "the broker has no users; choose `--access users`, `--access loopback` or `--access anonymous`"
+            }
+        };
+        self.change(connector, "uri", format!("listens on 127.0.0.1 instead of {host}, because {reason}"));
+        "127.0.0.1"
     }
 
     fn multicast_url(&mut self, element: &Element, attribute: &str, uri: &str) -> Option<String> {

@@ -24,7 +24,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use self::output::printable;
-use self::translator::{Finding, Severity, Translator};
+use self::translator::{Access, Finding, Severity, Translator};
 use super::{Incomplete, drain};
 use crate::terminal::Terminal;
 
@@ -41,6 +41,9 @@ pub(crate) struct Options {
     /// Directory for the users file, passwords and certificates that the configuration refers to.
     #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "drain")]
     directory: PathBuf,
+    /// Who may use the broker, if the file has no users.
+    #[arg(long, value_enum, conflicts_with = "drain")]
+    access: Option<Access>,
     #[command(flatten)]
     backlog: drain::Options,
 }
@@ -48,19 +51,20 @@ pub(crate) struct Options {
 impl Options {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         match &self.file {
-            Some(file) => translate(file, &self.define, &self.directory, terminal),
+            Some(file) => translate(file, &self, terminal),
             None => self.backlog.run(terminal),
         }
     }
 }
 
-fn translate(file: &Path, definitions: &[String], directory: &Path, terminal: Terminal) -> Result<()> {
+fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
     let mut translator = Translator {
         source_directory: std::path::absolute(file)?.parent().context("expected a file")?.to_owned(),
-        directory: std::path::absolute(directory)?,
+        directory: std::path::absolute(&options.directory)?,
+        access: options.access,
         ..Translator::default()
     };
-    for definition in definitions {
+    for definition in &options.define {
         let (name, value) = definition.split_once('=').context("expected `-D NAME=VALUE`")?;
         translator.overrides.insert(name.to_owned(), value.to_owned());
     }
@@ -82,7 +86,8 @@ fn translate(file: &Path, definitions: &[String], directory: &Path, terminal: Te
             advice: printable(&format!("is commented out until you fix this: {reason}")),
         });
     }
-    findings.sort_by_key(|finding| finding.line);
+    findings.sort_by_key(|finding| (finding.severity == Severity::Note, finding.line));
+    let changes = findings.iter().filter(|finding| finding.severity == Severity::Change).count();
     let mut comments = format!("# Translated from {name} by `corriere migrate`.\n");
     let mut report = Vec::new();
     for Finding { line, severity, subject, advice } in &findings {
@@ -91,6 +96,9 @@ fn translate(file: &Path, definitions: &[String], directory: &Path, terminal: Te
         report.push(format!("{name}:{line}: {severity}: {subject}: {advice}"));
     }
     report.extend(files.iter().map(|path| format!("Wrote {path}.")));
+    if changes == 0 {
+        report.push("The configuration is safe to run.".to_owned());
+    }
     let configuration = comments + &output::render(&settings);
     terminal.print(
         &json!({ "configuration": configuration, "findings": findings, "files": files }),
@@ -101,8 +109,10 @@ fn translate(file: &Path, definitions: &[String], directory: &Path, terminal: Te
             writeln!(io::stderr(), "{line}")?;
         }
     }
-    let changes = findings.iter().filter(|finding| finding.severity == Severity::Change).count();
-    ensure!(changes == 0, Incomplete(format!("review {changes} change(s) in behaviour before you switch")));
+    ensure!(
+        changes == 0,
+        Incomplete(format!("decide on {changes} change(s) before you run the configuration"))
+    );
     Ok(())
 }
 

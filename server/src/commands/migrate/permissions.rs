@@ -7,11 +7,13 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use corriere_core::DestinationPattern;
+use corriere_net::security::Users;
 
 use super::USERS_FILE;
 use super::output::{array, quote};
 use super::routing::VirtualTopics;
-use super::translator::{Translator, everything, intersection, split_list};
+use super::translator::{Access, Translator, everything, intersection, split_list};
+use super::unread::unknown_plugin;
 use super::xml::Element;
 
 /// Overlaps can multiply, so their number needs a limit.
@@ -33,9 +35,19 @@ struct Entry<'a> {
 impl Translator {
     pub(super) fn security(&mut self, broker: &Element, virtual_topics: &[VirtualTopics]) -> Result<()> {
         let (accounts, plugin) = (self.accounts(broker), broker.first("plugins/authorizationPlugin"));
+        let unknown = unknown_plugin(broker);
+        self.has_unknown_plugin = unknown.is_some();
         if accounts.is_none() && plugin.is_none() {
+            self.apply_access(broker);
             return Ok(());
         }
+        ensure!(
+            matches!(self.access, None | Some(Access::Users)),
+            "the file has users or permissions, so `--access` can only be `users`"
+        );
+        self.access = Some(Access::Users);
+        // Such a plugin may be the only thing that limits the users.
+        let plugin = plugin.or(unknown);
         let map = plugin.and_then(|plugin| plugin.first("map/authorizationMap"));
         let entries = map.map(|map| self.authorization_entries(map)).unwrap_or_default();
 
@@ -63,15 +75,7 @@ impl Translator {
             }
         }
         self.users = Some(self.hash_passwords(accounts)?);
-        let path = self.directory.join(USERS_FILE);
-        self.set(source, "broker", format!("users_file = {}", quote(&path.to_string_lossy())));
-        // ActiveMQ lets every user take part in XA transactions.
-        self.set(source, "broker", "xa_groups = [\"*\"]");
-        self.note(
-            source,
-            "",
-            "each user has its own client ids, and members of `admins` can use the admin API",
-        );
+        self.require_login(source);
 
         let Some(plugin) = plugin else { return Ok(()) };
         let groups = |groups: &BTreeSet<String>| array(groups.iter().map(rename));
@@ -79,7 +83,7 @@ impl Translator {
             self.change(
                 plugin,
                 "",
-                "has no entries that can be read, so access is denied; add `[broker.permissions]`",
+                "has no authorization entries that can be read, so access is denied; add `[broker.permissions]`",
             );
             self.set(plugin, "broker.permissions.nobody", "queue = \">\"");
         }
@@ -107,6 +111,38 @@ impl Translator {
             }
         }
         Ok(())
+    }
+
+    /// Applies `--access` to a broker without users.
+    fn apply_access(&mut self, broker: &Element) {
+        match self.access {
+            Some(Access::Users) => {
+                let path = self.directory.join(USERS_FILE);
+                if !path.exists() {
+                    self.users = Some(Users::default());
+                }
+                self.require_login(broker);
+                let advice =
+                    format!("clients must log in; run `corriere user add NAME --file {}`", path.display());
+                self.note(broker, "", advice);
+            }
+            Some(Access::Anonymous) if !self.has_unknown_plugin => {
+                self.set(broker, "broker", "allow_anonymous = true");
+            }
+            Some(Access::Anonymous | Access::Loopback) | None => {}
+        }
+    }
+
+    fn require_login(&mut self, source: &Element) {
+        let path = self.directory.join(USERS_FILE);
+        self.set(source, "broker", format!("users_file = {}", quote(&path.to_string_lossy())));
+        // ActiveMQ lets every user take part in XA transactions.
+        self.set(source, "broker", "xa_groups = [\"*\"]");
+        self.note(
+            source,
+            "",
+            "each user has its own client ids, and members of `admins` can use the admin API",
+        );
     }
 
     fn authorization_entries<'a>(&mut self, map: &'a Element) -> Vec<Entry<'a>> {

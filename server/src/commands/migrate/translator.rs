@@ -16,10 +16,21 @@ use super::xml::Element;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Severity {
-    /// Clients or their messages would be treated differently than by ActiveMQ.
+    /// Clients or their messages would be treated differently than by ActiveMQ, so the user must decide.
     Change,
-    /// Only the operation of the broker differs.
+    /// The difference loses no message and gives nobody more access.
     Note,
+}
+
+/// Who may use a broker whose `activemq.xml` has no users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Access {
+    /// Clients log in as the users in users.toml, which `corriere user add` edits.
+    Users,
+    /// Only clients on this machine can connect.
+    Loopback,
+    /// Everybody who reaches the broker may do everything, as on ActiveMQ.
+    Anonymous,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -42,7 +53,11 @@ pub(super) struct Translator {
     pub(super) properties: BTreeMap<String, String>,
     pub(super) settings: Vec<Setting>,
     pub(super) findings: Vec<Finding>,
-    /// `None` if ActiveMQ admits everybody.
+    /// The value of `--access`, or `Users` once the file has turned out to have users.
+    pub(super) access: Option<Access>,
+    /// Whether a plugin that is not translated may have kept clients out.
+    pub(super) has_unknown_plugin: bool,
+    /// The contents of the users file, if one has to be written.
     pub(super) users: Option<Users>,
     pub(super) secrets: Vec<(PathBuf, String)>,
     pub(super) table_names: BTreeSet<String>,

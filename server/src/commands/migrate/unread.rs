@@ -17,10 +17,15 @@ enum Verdict {
 use Verdict::{Change, Harmless, Note, Wrapper};
 
 const UNKNOWN: Verdict = Change("is not translated; check whether your applications depend on it");
-const MANAGEMENT: Verdict = Note("there is no JMX; use the admin API and the metrics at `broker.admin`");
+const MANAGEMENT: Verdict =
+    Note("there is no JMX; use the admin API, its metrics or Jolokia at `broker.admin`");
 const STORES: &str = "kahaDB mKahaDB levelDB amqPersistenceAdapter jdbcPersistenceAdapter journaledJDBC \
     journalPersistenceAdapterFactory";
 const DEAD_LETTERS: &str = "individualDeadLetterStrategy sharedDeadLetterStrategy";
+/// The plugins that are known to keep no client out.
+const PERMISSIVE_PLUGINS: &str = "loggingBrokerPlugin traceBrokerPathPlugin destinationDotFilePlugin \
+    connectionDotFilePlugin runtimeConfigurationPlugin statisticsBrokerPlugin timeStampingBrokerPlugin redeliveryPlugin \
+    discardingDLQBrokerPlugin virtualSelectorCacheBrokerPlugin";
 
 /// Element names or simple class names, and their verdict.
 const ELEMENTS: &[(&str, Verdict)] = &[
@@ -102,7 +107,7 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
     ("*", "id class destroy-method init-method depends-on lazy-init", Harmless),
     (
         "*",
-        "ignoreResourceNotFound ignoreUnresolvablePlaceholders systemPropertiesModeName searchSystemEnvironment",
+        "ignoreResourceNotFound ignoreUnresolvablePlaceholders systemPropertiesModeName searchSystemEnvironment localOverride",
         Harmless,
     ),
     (
@@ -299,6 +304,17 @@ impl Translator {
     }
 }
 
+/// Returns the first plugin that has not been read and that may restrict access. Call it after reading the plugins.
+pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
+    // Spring can also set the plugins by reference, or as a property.
+    if broker.peek("plugins").is_some() || broker.children.iter().any(|it| it.peek("name") == Some("plugins"))
+    {
+        return Some(broker);
+    }
+    let mut plugins = broker.all("plugins").into_iter().flat_map(|it| &it.children);
+    plugins.find(|plugin| !plugin.is_read.get() && !lists(PERMISSIVE_PLUGINS, &plugin.name))
+}
+
 fn verdict_on(element: &Element) -> Verdict {
     if element.is_read.get() {
         return Wrapper;
@@ -307,8 +323,9 @@ fn verdict_on(element: &Element) -> Verdict {
         return *verdict;
     }
     match element.name.as_str() {
-        "import" if element.peek("resource").is_some_and(|it| it.contains("jetty")) => Change(
-            "the console is at `broker.admin`, REST needs an `http://` address in `broker.listen`, and Jolokia is gone",
+        "import" if element.peek("resource").is_some_and(|it| it.contains("jetty")) => Note(
+            "the console and read-only Jolokia are at `broker.admin`, by default 127.0.0.1:8161, so pass `--admin \
+             127.0.0.1:8162` while ActiveMQ runs on this machine; REST needs an `http://` address in `broker.listen`",
         ),
         "import" => Change("imported files are not read; copy any broker settings into this file"),
         "bean" => Change("Java classes are never loaded; move what it does into an application"),

@@ -290,7 +290,6 @@ fn stock_connectors_are_all_translated() {
         "2 <transportConnector> uri: listens on 127.0.0.1",
         "3 <transportConnector> uri: listens on 127.0.0.1",
         "4 <transportConnector> uri: listens on 127.0.0.1",
-        "5 <transportConnector> uri: browsers are refused",
         "5 <transportConnector> uri: listens on 127.0.0.1",
     ]);
 }
@@ -348,4 +347,45 @@ fn discovery_is_translated_without_trusting_announced_brokers() {
     migration.assert_has("\"udp://localhost:1\",\n    \"xmpp://localhost:2\",\n    \"tcp://localhost:3\",");
     // The bridge needs `tls.ca`.
     assert!(migration.output.contains(r#"# url = \"discovery:(multicast://default?group=shop)\""#));
+}
+
+/// The parts of ActiveMQ's stock file that have no exact equivalent.
+const STOCK: &str = r#"<beans><broker dataDirectory="${activemq.data}">
+    <destinationPolicy><policyMap><policyEntries><policyEntry topic=">">
+      <pendingMessageLimitStrategy><constantPendingMessageLimitStrategy limit="1000"/></pendingMessageLimitStrategy>
+    </policyEntry></policyEntries></policyMap></destinationPolicy>
+    <systemUsage><systemUsage><memoryUsage><memoryUsage percentOfJvmHeap="70"/></memoryUsage></systemUsage></systemUsage>
+    <transportConnectors><transportConnector uri="ws://0.0.0.0:1"/></transportConnectors>
+    </broker><import resource="jetty.xml"/></beans>"#;
+
+#[test]
+fn stock_file_needs_only_a_choice_of_access() {
+    let (directory, undecided) = migrate(STOCK);
+    undecided.assert_changes(&["6 <transportConnector> uri: listens on 127.0.0.1"]);
+    // The second run with users keeps their file, so it needs no confirmation.
+    for access in ["loopback", "anonymous", "users", "users"] {
+        assert!(undecided.changes[0].contains(&format!("`--access {access}`")));
+        let migration = Migration::run(directory.path(), &format!("activemq.xml --access {access}"));
+        migration.assert_changes(&[]);
+        assert!(migration.output.contains("browsers are refused"));
+        for (setting, choice) in
+            [("ws://127.0.0.1", "loopback"), ("allow_anonymous", "anonymous"), ("users_file", "users")]
+        {
+            assert_eq!(migration.settings.contains(setting), access == choice, "{}", migration.settings);
+        }
+    }
+}
+
+#[test]
+fn unknown_plugin_keeps_the_broker_closed() {
+    let xml = |plugins: &str| STOCK.replace("</broker>", &format!("<plugins>{plugins}</plugins></broker>"));
+    let (_directory, migration) =
+        migrate(&xml("<simpleAuthenticationPlugin/><bean class='com.example.Rights'/>"));
+    migration.assert_has("ws://127.0.0.1");
+    migration.assert_has("[broker.permissions.nobody]");
+
+    let (directory, _) = migrate(&xml("<jaasCertificateAuthenticationPlugin/>"));
+    let migration = Migration::run(directory.path(), "activemq.xml --access anonymous");
+    migration.assert_has("ws://127.0.0.1");
+    assert!(!migration.settings.contains("allow_anonymous"));
 }
