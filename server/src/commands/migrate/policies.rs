@@ -7,6 +7,9 @@ use super::output::quote;
 use super::translator::{Translator, everything, intersection};
 use super::xml::Element;
 
+/// ActiveMQ's default prefetch for a non-durable subscriber, in messages.
+const TOPIC_PREFETCH: i64 = 32_767;
+
 impl Translator {
     pub(super) fn policies(&mut self, broker: &Element) {
         let Some(map) = broker.first("destinationPolicy/policyMap") else { return };
@@ -85,7 +88,10 @@ impl Translator {
             && limit >= 0
             && is_topic
         {
-            self.set(strategy, &table, format!("pending_limit = {limit}"));
+            // Both brokers count beyond the prefetch, which is much smaller here for STOMP and MQTT.
+            let total = limit.saturating_add(prefetch.unwrap_or(TOPIC_PREFETCH));
+            self.set(strategy, &table, format!("pending_limit = {total}"));
+            self.note(strategy, "limit", format!("becomes {total}, to include ActiveMQ's topic prefetch"));
         }
         let recovery = "subscriptionRecoveryPolicy/lastImageSubscriptionRecoveryPolicy|fixedCountSubscriptionRecoveryPolicy";
         for policy in entry.all(recovery) {

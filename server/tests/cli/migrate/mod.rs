@@ -389,3 +389,9 @@ fn unknown_plugin_keeps_the_broker_closed() {
     migration.assert_has("ws://127.0.0.1");
     assert!(!migration.settings.contains("allow_anonymous"));
 }
+
+#[test]
+fn pending_limit_includes_the_prefetch_that_activemq_grants() {
+    migrate(STOCK).1.assert_has("pending_limit = 33767");
+    migrate(&STOCK.replace("topic=", "topicPrefetch='5' topic=")).1.assert_has("pending_limit = 1005");
+}
