@@ -1,6 +1,7 @@
 //! Transport connectors and network connectors.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use corriere_core::DestinationPattern;
 
@@ -57,21 +58,40 @@ impl Translator {
         let (certificate, ca) = (self.directory.join("broker.pem"), self.directory.join("client-ca.pem"));
         let mut lines = format!("certificate = {}", quote(&certificate.to_string_lossy()));
         if !certificate.exists() {
-            let advice =
-                format!("export the key store to {}, and run this command again", certificate.display());
-            self.change(source, "keyStore", advice);
+            // `keytool` reads both JKS and PKCS#12, including the old ciphers that OpenSSL 3 refuses.
+            let (store, pem) = (self.store_path(source, "keyStore"), shell_word(&certificate));
+            let command = format!(
+                "keytool -importkeystore -srckeystore {store} -destkeystore {pem}.p12 -deststoretype PKCS12 && \
+                 openssl pkcs12 -nodes -in {pem}.p12 -out {pem} && rm {pem}.p12"
+            );
+            self.ask_for_export(source, "keyStore", &command);
         }
         if verifies_clients {
             lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
             if !ca.exists() {
-                let advice =
-                    format!("export the trust store to {}, and run this command again", ca.display());
-                self.change(source, "trustStore", advice);
+                let store = self.store_path(source, "trustStore");
+                let command = format!("keytool -list -rfc -keystore {store} > {}", shell_word(&ca));
+                self.ask_for_export(source, "trustStore", &command);
             }
         }
         let table = format!("[broker.tls]\n{lines}");
         self.set(source, "broker.tls", lines);
         table
+    }
+
+    /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the file does not give it.
+    fn store_path(&self, context: &Element, attribute: &str) -> String {
+        match context.peek(attribute).map(|location| self.locate(location)) {
+            Some(Ok(path)) => shell_word(&path),
+            Some(Err(_)) | None => attribute.to_uppercase(),
+        }
+    }
+
+    fn ask_for_export(&mut self, context: &Element, attribute: &str, command: &str) {
+        let directory = shell_word(&self.directory);
+        let advice =
+            format!("export it with `(umask 077 && mkdir -p {directory} && {command})`, and migrate again");
+        self.change(context, attribute, advice);
     }
 
     fn listen_url(
@@ -421,6 +441,10 @@ impl BridgeKeys {
         lines.push(format!("max_hops = {}\nprefetch = {}", self.max_hops, self.prefetch));
         lines.join("\n")
     }
+}
+
+fn shell_word(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
 }
 
 fn overlaps_any(patterns: &[DestinationPattern], other: &DestinationPattern) -> bool {

@@ -33,7 +33,7 @@ impl Translator {
     }
 
     /// Returns the path of a Spring resource. ActiveMQ has its configuration directory on the class path.
-    fn locate(&self, location: &str) -> Result<PathBuf> {
+    pub(super) fn locate(&self, location: &str) -> Result<PathBuf> {
         let base = self.source_directory.parent().unwrap_or(&self.source_directory);
         let guesses = [
             ("activemq.conf", self.source_directory.as_path()),

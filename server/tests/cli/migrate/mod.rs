@@ -395,3 +395,13 @@ fn pending_limit_includes_the_prefetch_that_activemq_grants() {
     migrate(STOCK).1.assert_has("pending_limit = 33767");
     migrate(&STOCK.replace("topic=", "topicPrefetch='5' topic=")).1.assert_has("pending_limit = 1005");
 }
+
+#[test]
+fn report_has_the_command_that_exports_the_key_store() {
+    let (_directory, migration) = migrate(
+        r#"<broker><sslContext><sslContext keyStore="file:/keys/ada's.p12" keyStorePassword="hunter2"/></sslContext>
+        <transportConnectors><transportConnector uri="ssl://localhost:1"/></transportConnectors></broker>"#,
+    );
+    assert!(migration.changes[0].contains(r"-srckeystore '/keys/ada'\''s.p12' "), "{:?}", migration.changes);
+    assert!(!migration.output.contains("hunter2"));
+}
