@@ -63,6 +63,13 @@ impl Terminal {
         Ok(())
     }
 
+    /// Prints a warning to standard error.
+    pub(crate) fn warn(self, text: &str) {
+        let line =
+            if self.json { json!({ "warning": text }).to_string() } else { format!("warning: {text}") };
+        _ = writeln!(io::stderr(), "{line}");
+    }
+
     /// Prints an error and its causes to standard error.
     pub(crate) fn report(self, error: &anyhow::Error) {
         let mut text = error.to_string();

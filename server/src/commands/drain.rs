@@ -33,6 +33,10 @@ const MAX_BUSY_PASSES: u32 = 5;
 /// The time that ActiveMQ gets to notice that the connections of a killed run have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SURVEY_FAILURE: &str = "cannot read ActiveMQ's advisories";
+const RESUME_WARNING: &str = "Corriere is not empty. If an earlier drain was interrupted, its last batch arrives twice \
+    unless Corriere still has the duplicate ids; see `broker.duplicate_id_window` and `broker.duplicate_id_cache_size`";
+const SCHEDULE_WARNING: &str =
+    "a scheduled message that comes due while it is being moved, or during an interruption, can arrive twice";
 const MAX_JOBS_PER_IMPORT: usize = 1_000;
 /// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
 const NETWORK_SUBSCRIPTION_PREFIX: &str = "NC-DS_";
@@ -75,8 +79,9 @@ impl Options {
             self.endpoint.client()?.with_timeout(Duration::from_secs(u64::from(self.drain_timeout.get())));
         // An empty import checks the login and the permission before ActiveMQ is touched.
         import(&api, None, Vec::new())?;
+        let overview: Overview = api.get("overview")?;
         ensure!(
-            api.get::<Overview>("overview")?.storage.has_store,
+            overview.storage.has_store,
             "the drain needs a Corriere broker with `broker.data_directory` or `broker.store.url`, because it will hold \
              the only copy of each message"
         );
@@ -88,6 +93,13 @@ impl Options {
                 let exists = survey.queues.iter().any(|queue| **queue == **name);
                 ensure!(exists, "--queue `{name}`: ActiveMQ has no such queue");
             }
+        }
+        // The command keeps no state, so anything on the target may be from an interrupted run.
+        if overview.queues > 0 || overview.subscriptions > 0 || overview.scheduled > 0 {
+            terminal.warn(RESUME_WARNING);
+        }
+        if self.queue.is_empty() {
+            terminal.warn(SCHEDULE_WARNING);
         }
         let target = api.url();
         terminal

@@ -102,7 +102,8 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     }
     activemq.execute("release");
     server.run(&activemq.drain_arguments, 0);
-    assert_eq!(server.json(&activemq.drain_arguments), serde_json::json!([]));
+    let report = server.run(&format!("{} --json", activemq.drain_arguments), 0);
+    assert_eq!(report.lines().next(), Some("[]"));
     let report = server.run(&format!("{} --queue misspelt", activemq.drain_arguments), 2);
     assert!(report.contains("no such queue"), "{report}");
     // The first pass finds nothing to move, but turns this message into a dead letter.
@@ -136,6 +137,20 @@ fn drain_refuses_corriere_as_its_source() {
     let server = Server::start(directory.path(), "");
     let report = server.run(&format!("migrate --drain {} --yes", server.url), 2);
     assert!(report.contains("the broker is Corriere, not ActiveMQ"), "{report}");
+}
+
+#[test]
+fn drain_warns_of_duplicates_before_it_asks_to_continue() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(directory.path(), "");
+    let drain = format!("migrate --drain {}", server.url);
+    assert!(!server.run(&drain, 2).contains("Corriere is not empty"));
+    server.run("send orders first", 0);
+    let report = server.run(&drain, 2);
+    assert!(
+        report.starts_with("warning: Corriere is not empty") && report.contains("pass --yes"),
+        "{report}"
+    );
 }
 
 #[test]
