@@ -1,6 +1,7 @@
 //! A blocking client for the broker's admin API.
 
 use std::io::{self, IsTerminal};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,9 +16,10 @@ use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConf
 use ureq::{Agent, AsSendBody, Body};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the broker may be silent during a read-only request. Other requests have no limit by default, because a
-/// large purge or import can take arbitrarily long.
+/// How long the broker may be silent during a read-only request.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+/// How long it may be silent during any other request, such as a large purge or a blocked send.
+const LONG_SILENCE_LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
@@ -70,6 +72,9 @@ pub(crate) struct Endpoint {
         help_heading = "Connection"
     )]
     certificate: Option<PathBuf>,
+    /// Fail if the broker is silent for this long. Default: 60, or 300 for operations that can take long.
+    #[arg(long, global = true, value_name = "SECONDS", help_heading = "Connection")]
+    admin_timeout: Option<NonZeroU32>,
     #[command(flatten)]
     login: Login,
 }
@@ -107,7 +112,7 @@ impl Endpoint {
             url: format!("{scheme}://{}", address.trim_end_matches('/')),
             authorization: self.login.credentials()?.map(basic).or_else(bearer),
             timeout: None,
-            limits_silence: false,
+            silence_limit: self.admin_timeout.map(|seconds| Duration::from_secs(seconds.get().into())),
         })
     }
 }
@@ -132,7 +137,8 @@ pub(crate) struct Api {
     url: String,
     authorization: Option<String>,
     timeout: Option<Duration>,
-    limits_silence: bool,
+    /// Replaces the limit that depends on the request's method.
+    silence_limit: Option<Duration>,
 }
 
 impl Api {
@@ -143,7 +149,7 @@ impl Api {
 
     /// Applies [`SILENCE_LIMIT`] to modifying requests too, for operations that a working broker answers promptly.
     pub(crate) fn with_silence_limit(self) -> Self {
-        Self { limits_silence: true, ..self }
+        Self { silence_limit: self.silence_limit.or(Some(SILENCE_LIMIT)), ..self }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -160,7 +166,8 @@ impl Api {
 
     /// Sends a request and returns the body of a successful response. `path` is relative to `/api/v1/`.
     pub(crate) fn request(&self, method: Method, path: &str, body: impl AsSendBody) -> Result<Body> {
-        let silence_limit = (method == Method::GET || self.limits_silence).then_some(SILENCE_LIMIT);
+        let default = if method == Method::GET { SILENCE_LIMIT } else { LONG_SILENCE_LIMIT };
+        let silence_limit = Some(self.silence_limit.or(self.timeout).unwrap_or(default));
         let mut request = Request::builder().method(method).uri(format!("{}/api/v1/{path}", self.url));
         if let Some(authorization) = &self.authorization {
             request = request.header("Authorization", authorization);
@@ -168,7 +175,7 @@ impl Api {
         let request =
             request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
         let request = self.agent.configure_request(request).timeout_global(self.timeout);
-        let request = request.timeout_per_read(silence_limit).build();
+        let request = request.timeout_per_read(silence_limit).timeout_per_write(silence_limit).build();
         let response = self.agent.run(request).map_err(|error| {
             let context = format!("no response from the admin API at {} ({})", self.url, advice(&error));
             anyhow::Error::new(error).context(context)
@@ -192,7 +199,10 @@ impl Api {
 fn advice(error: &ureq::Error) -> &'static str {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData};
     match error {
-        ureq::Error::Timeout(ureq::Timeout::Global | ureq::Timeout::PerRead) => {
+        ureq::Error::Timeout(ureq::Timeout::PerRead | ureq::Timeout::PerWrite) => {
+            "the request has timed out, but may have taken effect; check the broker and its store, or raise --admin-timeout"
+        }
+        ureq::Error::Timeout(ureq::Timeout::Global) => {
             "the request has timed out; check the broker and its store"
         }
         ureq::Error::Protocol(_) => "check the port in --admin, and whether it requires `https://`",

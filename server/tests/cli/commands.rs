@@ -5,7 +5,7 @@ use corriere::prelude::*;
 use serde_json::json;
 use tempfile::tempdir;
 
-use crate::support::{Server, finish, wait_until};
+use crate::support::{Server, corriere, finish, wait_until};
 
 #[test]
 fn messages_can_be_sent_browsed_moved_and_received() {
@@ -196,4 +196,13 @@ fn dead_letter_can_be_edited_and_the_audit_log_omits_the_content() {
         log.contains("retry-edited") && log.contains("body_replaced") && !log.contains("repaired"),
         "{log}"
     );
+}
+
+#[test]
+fn modifying_command_gives_up_on_a_frozen_broker() {
+    let directory = tempdir().unwrap();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let arguments = format!("send orders first --admin {} --admin-timeout 1", silent.local_addr().unwrap());
+    let report = finish(&mut corriere(directory.path(), &arguments), "", 2);
+    assert!(report.contains("raise --admin-timeout"), "{report}");
 }
