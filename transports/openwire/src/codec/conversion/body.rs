@@ -70,7 +70,11 @@ fn read_text(content: &Bytes) -> Result<Option<Arc<str>>, DecodeError> {
     }
     let mut reader = Reader::new(content, WireFormat::default());
     let text = match reader.nullable_length(1)? {
-        Some(length) => Some(reader.text(length)?),
+        Some(length) => match reader.text(length) {
+            Ok(text) => Some(text),
+            // ActiveMQ stores the body of a STOMP frame unconverted, in standard UTF-8.
+            Err(error) => Some(str::from_utf8(&content[size_of::<i32>()..]).map_err(|_| error)?.into()),
+        },
         None => None,
     };
     reader.finish()?;
@@ -109,4 +113,16 @@ fn read_stream(content: Option<&Bytes>, limits: ConversionLimits) -> Result<Stre
 
 fn non_empty(bytes: &Bytes) -> Option<Bytes> {
     Some(bytes.clone()).filter(|bytes| !bytes.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_body_may_be_standard_utf8() {
+        let text = read_text(&Bytes::from_static(b"\0\0\0\x04\xf0\x9f\x98\x80")).unwrap();
+        assert_eq!(text.as_deref(), Some("😀"));
+        read_text(&Bytes::from_static(b"\0\0\0\x03\xf0\x9f\x98\x80")).unwrap_err();
+    }
 }
