@@ -25,9 +25,11 @@ class BeforeRestart(unittest.TestCase):
             with self.assertRaisesRegex(ConnectionException, "unauthorized-access"):
                 connect(**options).create_sender("orders")
 
-    def test_user_id_of_another_user_is_rejected(self):
+    def test_user_id_of_another_user_is_replaced(self):
         connection = connect(**LOGIN)
-        self.assertRaises(SendException, connection.create_sender("orders").send, Message(user_id=b"admin"))
+        receiver = connection.create_receiver(None, dynamic=True)
+        connection.create_sender(receiver.remote_source.address).send(Message(user_id=b"admin"))
+        self.assertEqual(receiver.receive().user_id, b"shop")
         connection.close()
 
     def test_permissions_apply_to_links_and_to_the_anonymous_relay(self):

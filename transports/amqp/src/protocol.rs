@@ -48,19 +48,18 @@ impl Amqp {
         Handshake::new(Socket::new(stream, &self.options))
     }
 
-    /// Opens the connection. Returns the provider connection, the client's container id and its user name.
+    /// Opens the connection. Returns the provider connection and the client's container id.
     async fn open(
         &self,
         handshake: &mut Handshake,
         client: &Client,
         sink: Arc<dyn DeliverySink>,
-    ) -> Result<(Upstream, String, String), Disconnect> {
+    ) -> Result<(Upstream, String), Disconnect> {
         let (options, open) =
             timeout(self.options.connect_timeout, handshake.run(Some(client))).await.map_err(|_| {
                 Condition::RESOURCE_LIMIT_EXCEEDED
                     .error("the connection was not opened in time (wireFormat.connectAttemptTimeout)")
             })??;
-        let user = options.user.as_deref().unwrap_or_default().to_owned();
         let client_id = (!open.container_id.is_empty()).then(|| open.container_id.as_str().into());
         let identified = ConnectOptions { client_id, ..options.clone() };
         let mut result = Upstream::open(client, &*self.broker.provider, identified, Arc::clone(&sink)).await;
@@ -72,7 +71,7 @@ impl Amqp {
         }
         let upstream = result.map_err(Error::from)?;
         handshake.output.performative(0, &self.open_frame(Fields::new()))?;
-        Ok((upstream, open.container_id, user))
+        Ok((upstream, open.container_id))
     }
 
     fn open_frame(&self, mut properties: Fields) -> Open {
@@ -147,8 +146,7 @@ impl Protocol for Amqp {
         let (mut handshake, (sink, inbound)) = (self.handshake(stream), inbound_channel());
         let peer = client.address();
         match Box::pin(self.open(&mut handshake, &client, sink)).await {
-            Ok((upstream, container_id, user)) => {
-                let user = self.broker.network.has_users().then_some(user);
+            Ok((upstream, container_id)) => {
                 let Handshake { socket, output, .. } = handshake;
                 let connection = Connection::new(
                     &self.broker,
@@ -156,7 +154,6 @@ impl Protocol for Amqp {
                     inbound,
                     output,
                     container_id,
-                    user,
                     self.options.max_message_bytes,
                 );
                 connection.serve(socket, &client).await;

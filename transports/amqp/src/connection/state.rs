@@ -20,9 +20,8 @@ pub(crate) struct Connection {
     pub(super) inbound: UnboundedReceiver<Inbound>,
     pub(super) output: Output,
     pub(super) container_id: String,
-    /// The name of the authenticated user. The name is empty for an anonymous client. `None` if the broker
-    /// has no users configured.
-    pub(super) user: Option<String>,
+    /// Whether the broker authenticates its clients.
+    pub(super) has_users: bool,
     pub(super) max_message_bytes: usize,
     pub(super) sessions: Sessions,
     pub(super) producers: BTreeMap<ProducerId, Producer>,
@@ -48,7 +47,6 @@ impl Connection {
         inbound: UnboundedReceiver<Inbound>,
         output: Output,
         container_id: String,
-        user: Option<String>,
         max_message_bytes: usize,
     ) -> Self {
         Self {
@@ -56,7 +54,7 @@ impl Connection {
             inbound,
             output,
             container_id,
-            user,
+            has_users: broker.network.has_users(),
             max_message_bytes,
             sessions: Sessions::default(),
             producers: BTreeMap::new(),

@@ -28,17 +28,6 @@ const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
     ("x-opt-delivery-cron", schedule::CRON),
 ];
 
-/// Checks that the message's `user-id` is unset or equals `user`. Qpid JMS exposes this field as
-/// `JMSXUserID`, so it must not be forged. The broker cannot overwrite the field, because AMQP makes the bare
-/// message immutable.
-pub(crate) fn check_user_id(bytes: &[u8], user: &str) -> Result<()> {
-    if Sections::parse(bytes)?.user_id_matches(user) {
-        return Ok(());
-    }
-    Err(Condition::UNAUTHORIZED_ACCESS
-        .error("the `user-id` of a message must be unset or name the authenticated user"))
-}
-
 /// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
 pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp) -> Result<Message> {
     let sections = Sections::parse(bytes)?;

@@ -14,6 +14,6 @@ mod sections;
 mod tests;
 mod value;
 
-pub(crate) use incoming::{check_user_id, decode};
+pub(crate) use incoming::decode;
 pub(crate) use outgoing::encode;
 pub(crate) use sections::Sections;

@@ -50,8 +50,8 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
     let sections = Sections::parse(message.amqp_sections()?).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
-    // A client of another protocol can supply sections that the AMQP acceptor has never checked. An anonymous
-    // sender has the empty name.
+    // Qpid JMS exposes `user-id` as `JMSXUserID`, but a forwarded or forged message names another user there. An
+    // anonymous sender has the empty name.
     let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str).or(has_users.then_some(""));
     let is_unchanged = sender.is_none_or(|user| sections.user_id_matches(user))
         && sections

@@ -3,7 +3,7 @@ use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
 use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};
 
 use super::sections::*;
-use super::{check_user_id, decode, encode};
+use super::{decode, encode};
 use crate::codec::{Value, Writer};
 
 const NOW: Timestamp = Timestamp(1_000);
@@ -113,6 +113,7 @@ fn sender_cannot_forge_the_verified_user() {
 
 #[test]
 fn forwarded_message_has_the_user_id_of_its_verified_sender() {
+    let names = |bytes: &[u8], user: &str| Sections::parse(bytes).unwrap().user_id_matches(user);
     let mut message = receive(&build(|writer| {
         writer.described(PROPERTIES).list(|fields| {
             fields.null();
@@ -122,14 +123,14 @@ fn forwarded_message_has_the_user_id_of_its_verified_sender() {
     // Without users, the broker has no verified name to compare with.
     let mut delivered = Vec::new();
     encode(&mut delivered, &message, 1, NOW, false);
-    check_user_id(&delivered, "admin").unwrap();
-    check_user_id(&delivered, "shop").unwrap_err();
+    assert!(names(&delivered, "admin"));
+    assert!(!names(&delivered, "shop"));
 
     for user in [None, Some("shop")] {
         corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
-        check_user_id(&deliver(&message), user.unwrap_or_default()).unwrap();
+        assert!(names(&deliver(&message), user.unwrap_or_default()));
     }
-    check_user_id(&deliver(&message), "admin").unwrap_err();
+    assert!(!names(&deliver(&message), "admin"));
 }
 
 #[test]

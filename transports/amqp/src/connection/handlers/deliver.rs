@@ -144,13 +144,7 @@ impl Connection {
                 && let Some(dispatch) = consumer.pop()
             {
                 let payload = session.payload_buffer();
-                message::encode(
-                    payload,
-                    &dispatch.message,
-                    dispatch.delivery_count,
-                    now,
-                    self.user.is_some(),
-                );
+                message::encode(payload, &dispatch.message, dispatch.delivery_count, now, self.has_users);
                 let (size, limit) = (payload.len() as u64, consumer.max_message_bytes);
                 if size > limit {
                     let reason =

@@ -73,8 +73,7 @@ impl Connection {
             Target::AnonymousRelay => None,
             Target::Coordinator => return self.coordinate(delivery, &bytes),
         };
-        let checked = self.user.as_deref().map_or(Ok(()), |user| message::check_user_id(&bytes, user));
-        match checked.and_then(|()| message::decode(&bytes, target, self.upstream.now())) {
+        match message::decode(&bytes, target, self.upstream.now()) {
             Ok(mut message) => {
                 message.headers_mut().message_id = Some(producer.next_message_id());
                 self.send(delivery, message)
