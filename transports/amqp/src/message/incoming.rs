@@ -20,7 +20,7 @@ pub(super) const AMQP_CONTENT_TYPE: &str = "application/x-amqp-body";
 const MAX_ID_BYTES: usize = 16 * 1024;
 
 /// The annotations that schedule a message, and the equivalent message properties.
-const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
+pub(super) const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
     ("x-opt-delivery-time", DELIVERY_TIME),
     ("x-opt-delivery-delay", schedule::DELAY),
     ("x-opt-delivery-period", schedule::PERIOD),

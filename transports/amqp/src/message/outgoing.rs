@@ -54,17 +54,12 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
     // anonymous sender has the empty name.
     let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str).or(has_users.then_some(""));
     let is_unchanged = sender.is_none_or(|user| sections.user_id_matches(user))
-        && sections
-            .application_properties
-            .clone()
-            .entries()
-            .all(|(name, _)| name.value().text() != Some(USER_ID))
         && (before.preserved_id.is_none() || before.preserved_id == after.preserved_id)
         && before.correlation_id == after.correlation_id
         && before.reply_to == after.reply_to
         && before.message_type == after.message_type
         && (before.expiration.is_none() || before.expiration == after.expiration)
-        && has_same_application_properties(original.properties(), message.properties());
+        && has_same_application_properties(&sections, original.properties(), message.properties());
     let content: &[u8] = match (sections.verbatim_body().map(Encoded::value), message.body()) {
         _ if !is_unchanged => return None,
         (Some(_), Body::Text(Some(text))) => text.as_bytes(),
@@ -78,7 +73,12 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
     Some(())
 }
 
-fn has_same_application_properties(original: &Properties, current: &Properties) -> bool {
+/// Returns whether the sender's application properties are still true, and the broker has added only its own.
+fn has_same_application_properties(
+    sections: &Sections<'_>,
+    original: &Properties,
+    current: &Properties,
+) -> bool {
     let is_managed_by_broker = |name: &str| {
         name != GROUP_ID && BROKER_PROPERTY_PREFIXES.iter().any(|prefix| name.starts_with(*prefix))
     };
@@ -90,7 +90,10 @@ fn has_same_application_properties(original: &Properties, current: &Properties) 
         }
         (before, after) => before == after,
     };
-    original.iter().chain(current.iter()).all(|(name, _)| is_managed_by_broker(name) || is_same(name))
+    let mut sent =
+        sections.application_properties.clone().entries().filter_map(|(name, _)| name.value().text());
+    sent.all(|name| name != USER_ID && is_same(name))
+        && original.iter().chain(current.iter()).all(|(name, _)| is_managed_by_broker(name) || is_same(name))
 }
 
 /// Writes the sender's message annotations, plus an annotation for each property that the broker added or
@@ -104,9 +107,13 @@ fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Propert
     }
     writer.described(ANNOTATIONS).map(|map| {
         for (key, item) in sections.annotations.clone().entries() {
+            // A consumer that forwards the message must not schedule it again.
+            let is_spent = incoming::SCHEDULING_ANNOTATIONS.iter().any(|&(annotation, property)| {
+                key.value().text() == Some(annotation) && current.get(property).is_none()
+            });
             let name = key.value().text().and_then(|key| key.strip_prefix(ANNOTATION_PREFIX));
             // Only the broker may state who sent the message.
-            if !name.is_some_and(|name| name == USER_ID || added.contains_key(name)) {
+            if !is_spent && !name.is_some_and(|name| name == USER_ID || added.contains_key(name)) {
                 map.encoded(key);
                 map.encoded(item);
             }

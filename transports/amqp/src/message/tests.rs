@@ -1,5 +1,6 @@
 use corriere_core::client::set_send_headers;
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
+use corriere_core::schedule::REPEAT;
 use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};
 
 use super::sections::*;
@@ -242,5 +243,19 @@ fn forwarded_message_has_its_new_id_and_destination_and_keeps_a_nested_body() {
         let fields: Vec<_> = sections.properties.map(|field| field.value().text()).collect();
         assert_eq!((fields[0], fields[2]), (Some("ID:app:1:1:1"), Some(to)));
         assert_eq!(sections.encoded_body, nested_list);
+    }
+}
+
+#[test]
+fn schedule_that_the_broker_has_removed_is_not_delivered() {
+    for (section, name) in [(ANNOTATIONS, "x-opt-delivery-repeat"), (APPLICATION_PROPERTIES, REPEAT)] {
+        let mut message = receive(&build(|writer| {
+            writer.described(section).map(|map| {
+                map.symbol(name);
+                map.int(2);
+            });
+        }));
+        message.properties_mut_unchecked().remove(REPEAT).unwrap();
+        assert_eq!(receive(&deliver(&message)).properties().get(REPEAT), None, "{name}");
     }
 }
