@@ -1,6 +1,6 @@
 //! Converts between `PUBLISH` packets and messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
@@ -273,15 +273,27 @@ fn encode_user_properties(message: &Message) -> UserProperties {
             pairs.push((name.into(), value.into()));
         }
     };
-    if let Some(mut list) = message.properties().get(USER_PROPERTIES).and_then(Value::as_str) {
-        while let Some((name, rest)) = split_counted(list)
-            && let Some((value, rest)) = split_counted(rest)
-        {
+    let mut sent = Vec::new();
+    let mut list = message.properties().get(USER_PROPERTIES).and_then(Value::as_str).unwrap_or_default();
+    while let Some((name, rest)) = split_counted(list)
+        && let Some((value, rest)) = split_counted(rest)
+    {
+        sent.push((name, value));
+        list = rest;
+    }
+    // The sender's order and repetitions apply only to the properties that nobody has changed or removed since.
+    let last_values: HashMap<&str, &str> = sent.iter().copied().collect();
+    let is_unchanged = |name: &str| match (last_values.get(name), message.properties().get(name)) {
+        (Some(before), Some(now)) => now.as_str() == Some(*before),
+        _ => false,
+    };
+    for (name, value) in sent {
+        if is_reserved(name) || is_unchanged(name) {
             add(name, value);
-            list = rest;
         }
-    } else {
-        for (name, value) in visible_properties(message).filter(|(name, _)| !is_reserved(name)) {
+    }
+    for (name, value) in visible_properties(message) {
+        if !is_reserved(name) && !is_unchanged(name) {
             add(name, &property_text(value));
         }
     }
