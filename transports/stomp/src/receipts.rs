@@ -1,6 +1,7 @@
 //! Answers the client's frames when the broker confirms their commands.
 
-use corriere_core::DiscardReason;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DiscardReason};
 use corriere_net::driver::Outcome;
 
 use crate::codec::Encoder;
@@ -23,7 +24,13 @@ pub(crate) struct Receipts {
 impl Receipts {
     /// Encodes the `RECEIPT` for a completed request, unless it asked for none or an earlier request has failed.
     pub(crate) fn confirm(&mut self, request: &Request, outcome: Outcome, encoder: &mut Encoder) -> Result {
-        if let Err(error) = outcome {
+        if request.is_send
+            && let Err(ProviderError::InvalidDestination { destination, .. }) = &outcome
+            && destination.parse::<Destination>().is_ok_and(|it| it.is_temporary())
+        {
+            // The requester has left. An `ERROR` would disconnect the responder before it acknowledges the request.
+            DiscardReason::TemporaryDeleted.record(destination, 1);
+        } else if let Err(error) = outcome {
             if request.is_send && request.receipt.is_none() {
                 DiscardReason::SendFailed.count(1);
             }

@@ -1,5 +1,7 @@
 //! Tests that an invalid STOMP request produces an `ERROR` frame and closes the connection.
 
+use corriere_core::DiscardReason;
+
 use crate::acceptors::clients::Peer;
 use crate::acceptors::server::Server;
 
@@ -11,7 +13,7 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         ("CONNECT", "already connected"),
         ("SEND", "requires the `destination` header"),
         ("SEND\ndestination:/queue/", "name is empty"),
-        ("SEND\ndestination:/remote-temp-queue/deleted", "cannot use temp-queue://deleted"),
+        ("SEND\ndestination:/queue/a.*", "only consumers can use wildcards"),
         ("SEND\ndestination:q\nh:\\t", "undefined escape"),
         ("SEND\ndestination:q\npriority:10", "expected 0 to 9"),
         ("SEND\ndestination:q\npersistent:yes", "expected `true` or `false`"),
@@ -84,4 +86,28 @@ async fn handshake_answers_the_request_id_and_lists_the_supported_versions() {
     assert_eq!(peer.rest().await, "\nRECEIPT\nreceipt-id:r\n\n\0\n", "a line feed follows each frame");
     let error = Peer::open(server.url()).await.exchange("CONNECT\naccept-version:9.0", "").await;
     assert_eq!(error.expect("ERROR", "accept-version").header("version"), "1.0,1.1,1.2");
+}
+
+#[tokio::test]
+async fn reply_to_a_requester_that_has_left_is_counted_and_is_no_error() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    let before = DiscardReason::TemporaryDeleted.total();
+    peer.send("/remote-temp-queue/deleted", &["reply"]).await;
+    peer.request("BEGIN\ntransaction:t").await;
+    peer.send("/remote-temp-queue/deleted\ntransaction:t", &["reply"]).await;
+    peer.request("COMMIT\ntransaction:t").await;
+    assert!(DiscardReason::TemporaryDeleted.total() >= before + 2);
+}
+
+#[tokio::test]
+async fn ack_that_follows_its_unsubscribe_is_no_error() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.subscribe("q\nack:client").await;
+    peer.send("q", &["order"]).await;
+    let message = peer.message("order").await;
+    peer.write(format!("UNSUBSCRIBE\nid:s\n\n\0ACK\nid:{}\n\n\0", message.header("ack"))).await;
+    peer.subscribe("q").await;
+    peer.message("order").await;
 }

@@ -115,6 +115,11 @@ impl Session {
 
     fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
         let transaction = find_transaction(&mut self.transactions, frame)?;
+        // A `MESSAGE` can cross the client's `UNSUBSCRIBE`, which has requeued it. A receipt or a commit would claim
+        // that the message is settled, so those frames still fail.
+        if transaction.is_none() && frame.get("receipt").is_none() && self.subscriptions.has_closed(frame) {
+            return Ok(None);
+        }
         let (subscription, deliveries) = self.subscriptions.take(frame)?;
         let ack = match subscription.mode {
             Mode::Browse => return Ok(None),

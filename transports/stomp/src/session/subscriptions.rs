@@ -90,6 +90,14 @@ impl Subscriptions {
         self.open.values().any(Subscription::has_unacked)
     }
 
+    /// Returns whether the `id` of an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
+    pub(super) fn has_closed(&self, frame: &Frame<'_>) -> bool {
+        let Some((prefix, _)) = frame.get("id").and_then(|id| id.split_once('-')) else { return false };
+        prefix
+            .parse::<u64>()
+            .is_ok_and(|id| (1..=self.last_id).contains(&id) && !self.open.contains_key(&SubscriptionId(id)))
+    }
+
     /// Removes the deliveries that an `ACK` or `NACK` frame covers, and returns them with their subscription.
     pub(super) fn take(&mut self, frame: &Frame<'_>) -> Result<(&mut Subscription, Vec<Delivery>)> {
         let id = frame.require("id").or_else(|error| frame.get("message-id").ok_or(error))?;
