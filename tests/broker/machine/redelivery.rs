@@ -547,3 +547,32 @@ fn closing_the_consumer_after_each_requeued_failure_skips_only_the_first_delay()
     harness.advance(SECOND);
     assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3)]);
 }
+
+#[test]
+fn only_consumer_inherits_the_wait_for_a_requeued_failure() {
+    let mut harness = Harness::new();
+    let (connection, orders) = (harness.connect(), queue("orders"));
+    harness.send(connection, message(&orders, 1));
+    for _ in 0..2 {
+        let consumer = harness.consumer(connection, &orders, window(10));
+        harness.received(consumer);
+        let (subscription, failure) = (consumer.subscription, Some(Cause::failure("rolled back")));
+        harness.submit(
+            connection,
+            Command::Acceptor(AcceptorCommand::Requeue { subscription, number: 1, failure }),
+        );
+        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+    }
+    harness.send(connection, message(&orders, 2));
+    let impatient = harness.consumer(connection, &orders, window(10));
+    assert!(harness.received(impatient).is_empty());
+    harness.submit(
+        connection,
+        Command::CloseSubscription { subscription: impatient.subscription, last_delivered: 0 },
+    );
+
+    let consumer = harness.consumer(connection, &orders, window(10));
+    assert!(harness.received(consumer).is_empty());
+    harness.advance(SECOND);
+    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3), (2, 1)]);
+}

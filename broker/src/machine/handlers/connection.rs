@@ -167,7 +167,10 @@ impl Machine {
             let Some(backlog) = self.destinations.backlog_mut(at.queue) else { continue };
             let Some(entry) = backlog.get(at.position) else { continue };
             if !entry.delay_ends_on_close(consumer.ends_delays_on_close, now) {
-                backlog.make_available(at.position, now);
+                let is_ready = backlog.make_available(at.position, now);
+                if !is_ready && consumer.ends_delays_on_close {
+                    backlog.abandon(at.position);
+                }
                 continue;
             }
             backlog.set_state(at.position, EntryState::Ready);

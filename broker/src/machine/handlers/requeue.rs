@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{DeliveryState, RemoveReason, StoreOperation};
 
 use crate::machine::budget::{SETTLE_COST, TIMER_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::{Backlog, EntryState, Failure};
 use crate::machine::state::Machine;
 use crate::machine::transfers::RemovedEntry;
@@ -112,6 +112,27 @@ impl Machine {
             || queue.backlog().needs_rescan()
         {
             self.context.schedule_queue(queue);
+        }
+    }
+
+    /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting for. A client that
+    /// opens a consumer for each transaction would otherwise receive the later messages first.
+    pub(super) fn inherit_delays(&mut self, key: ConsumerKey, destination: &Destination) {
+        let Some(Target::Queue(queue_key)) = self.destinations.find(destination) else { return };
+        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return };
+        let positions = queue.backlog_mut().take_abandoned();
+        if positions.is_empty() || queue.dispatcher().consumers().any(|other| other != key) {
+            return;
+        }
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        // A selector cannot be checked against a body that is paged out.
+        if consumer.selector().is_some() || consumer.policy(queue_key).is_none_or(|it| it.non_blocking) {
+            return;
+        }
+        // This consumer may close before the delay ends too.
+        consumer.ends_delays_on_close = true;
+        for position in positions {
+            consumer.reserve(queue_key.at(position), queue.backlog_mut());
         }
     }
 

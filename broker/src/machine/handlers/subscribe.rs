@@ -68,6 +68,7 @@ impl Machine {
         for queue in queues {
             self.attach(key, queue);
         }
+        self.inherit_delays(key, destination);
         if let Some(search) = rest {
             self.postpone_task(connection, Task::Attach { key, search });
             let mark = self.writes.mark();

@@ -26,6 +26,8 @@ use crate::machine::sequence_map::SequenceMap;
 
 /// The maximum number of messages that a queue reads ahead at a time.
 pub(crate) const MAX_LOADS: usize = 256;
+/// The maximum number of delayed messages that a consumer inherits, which bounds the work of opening it.
+const MAX_ABANDONED: usize = 1_024;
 
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
 /// created and have not been removed since.
@@ -71,6 +73,8 @@ pub(crate) struct Backlog {
     /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved past them.
     requeued: Vec<Position>,
     reserved: LookupMap<Position, ConsumerKey>,
+    /// Messages whose consumer closed during their redelivery delay. Some may have been delivered since.
+    abandoned: Vec<Position>,
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
     /// which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
@@ -463,6 +467,25 @@ impl Backlog {
     pub(crate) fn reserve(&mut self, position: Position, consumer: ConsumerKey) {
         self.set_state(position, EntryState::Reserved);
         self.reserved.insert(position, consumer);
+    }
+
+    /// Notes that the consumer that was waiting for a delayed message has closed.
+    pub(crate) fn abandon(&mut self, position: Position) {
+        if self.abandoned.len() < MAX_ABANDONED {
+            self.abandoned.push(position);
+        }
+    }
+
+    /// Returns the abandoned messages that are still delayed, except those of a group, which keeps its own order.
+    pub(crate) fn take_abandoned(&mut self) -> Vec<Position> {
+        let mut positions = take(&mut self.abandoned);
+        positions.sort_unstable();
+        positions.dedup();
+        positions.retain(|position| {
+            self.get(*position)
+                .is_some_and(|it| it.state() == EntryState::Delayed && !it.is_parked() && it.group.is_none())
+        });
+        positions
     }
 
     /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes ready
