@@ -38,12 +38,12 @@ pub(crate) struct AuditRecord {
 }
 
 impl AuditRecord {
-    pub(crate) fn begin(user: Principal, peer: SocketAddr, request: &Request) -> Self {
+    pub(crate) fn begin(user: Principal, peer: SocketAddr, request: &Request, can_modify: bool) -> Self {
         Self {
             user,
             peer,
             action: format!("{} {}", request.method(), request.uri().path()),
-            is_required: !request.method().is_safe(),
+            is_required: can_modify,
             outcome: "interrupted".to_owned(),
             details: AuditDetails::default(),
         }

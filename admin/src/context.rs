@@ -40,6 +40,8 @@ pub(crate) struct Context {
     pub(crate) disk: DiskGauge,
     pub(crate) leases: Leases,
     pub(crate) turns: Turns,
+    /// Separate from `turns`, so that monitoring does not wait for blocked sends.
+    pub(crate) jolokia_turns: Turns,
     /// Held by the backup that is in progress.
     pub(crate) backup_turn: Arc<tokio::sync::Mutex<()>>,
 }

@@ -16,6 +16,9 @@ use crate::context::{Caller, Context};
 use crate::error::{ApiError, ApiResult};
 use crate::slots::Slot;
 
+/// The path of the Jolokia protocol, whose `POST` requests only read.
+pub(crate) const JOLOKIA_PATH: &str = "/api/jolokia";
+
 /// The security headers added to every response. The Content Security Policy forbids inline code. It also
 /// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
@@ -46,7 +49,8 @@ pub(crate) async fn authenticate(
     mut request: Request,
     next: Next,
 ) -> ApiResult<Response> {
-    if !request.method().is_safe() && is_cross_origin(request.headers()) {
+    let can_modify = !request.method().is_safe() && !request.uri().path().starts_with(JOLOKIA_PATH);
+    if can_modify && is_cross_origin(request.headers()) {
         return Err(ApiError::forbidden("the admin API does not accept cross-origin requests"));
     }
     let (user, password) = credentials(request.headers())?.unzip();
@@ -67,11 +71,11 @@ pub(crate) async fn authenticate(
         check_host(&context, request.headers())?;
     }
     // Ignoring a misplaced `?selector=` would turn a selective purge into a complete purge.
-    if !request.method().is_safe() && request.uri().query().is_some() {
+    if can_modify && request.uri().query().is_some() {
         return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
     }
     let guard = slot.begin_request(principal.user())?;
-    let record = AuditRecord::begin(principal.clone(), peer, &request);
+    let record = AuditRecord::begin(principal.clone(), peer, &request, can_modify);
     let caller = Caller::new(context, principal, peer, record.details.clone(), guard);
     request.extensions_mut().insert(caller.clone());
     let response = tokio::select! {

@@ -86,6 +86,7 @@ impl AdminServer {
             disk: DiskGauge::default(),
             leases: Leases::default(),
             turns: Turns::new(),
+            jolokia_turns: Turns::new(),
             backup_turn: Arc::default(),
         };
         let (network, context) = (context.network.clone(), Arc::new(context));

@@ -9,6 +9,7 @@ mod dead_letters;
 mod destinations;
 mod export;
 mod import;
+mod jolokia;
 mod messaging;
 mod metrics;
 mod monitoring;
@@ -93,6 +94,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())
         .nest("/api/v1", versioned)
         .routes(routes!(metrics::metrics))
+        .merge(OpenApiRouter::from(jolokia::router()))
         .route_layer(middleware::from_fn_with_state(Arc::clone(context), guard::authenticate))
         // The routes below are public.
         .routes(routes!(monitoring::health))

@@ -3,6 +3,7 @@
 mod backup;
 mod hostile;
 mod invalid;
+mod jolokia;
 mod messages;
 mod monitoring;
 mod reload;

@@ -1,0 +1,59 @@
+//! Tests the read-only Jolokia endpoint.
+
+use corriere_tests::admin_client::AdminClient;
+use serde_json::{Value, json};
+
+use crate::admin::start;
+
+/// What ActiveMQ 5.17.2 answered through Jolokia 2.6.0 with `canonicalNaming=true`, after the sends of the test.
+const RECORDED: &str = include_str!("jolokia_answers.jsonl");
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_equal_those_of_activemq() {
+    let (app, client) = start("").await;
+    for (path, count) in [("queues/orders", 3), ("queues/a%2Fb:c=d", 1), ("topics/prices", 1)] {
+        client.send(path, count);
+    }
+    for line in RECORDED.replace("localhost", app.broker().unwrap().name()).lines() {
+        let expected: Value = serde_json::from_str(line).unwrap();
+        let actual = client.get(&format!("/api/jolokia/{}", expected["path"].as_str().unwrap()));
+        for key in ["status", "value", "error_type"] {
+            assert_eq!(actual[key], expected[key], "{actual}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_request_reads_only_what_the_user_may_see_and_changes_nothing() {
+    let (app, client) = start(
+        "users.ada = { password = 'secret', groups = ['admins'] }
+         users.bob = { password = 'secret' }
+         permissions.orders = { queue = 'orders', read = ['shop'] }",
+    )
+    .await;
+    let [ada, bob] = ["ada", "bob"].map(|name| client.as_user(name, "secret"));
+    ada.send("queues/orders", 2);
+    let name = app.broker().unwrap().name();
+    let mbean = format!(
+        "org.apache.activemq:type=Broker,brokerName={name},destinationType=Queue,destinationName=orders"
+    );
+    let requests = json!([
+        { "type": "exec", "mbean": mbean, "operation": "purge" },
+        { "type": "READ", "mbean": mbean, "attribute": ["QueueSize", "Unknown"] },
+        { "type": "read", "mbean": "malformed" },
+    ]);
+    let post = |client: &AdminClient| {
+        // ActiveMQ requires this header, so scripts send it.
+        let headers = [("origin", "http://localhost")];
+        let response =
+            client.exchange("POST /api/jolokia/?ignoreErrors=true", &headers, &requests.to_string());
+        serde_json::from_str::<Value>(response.body()).unwrap()
+    };
+    let answers = post(&ada);
+    assert_eq!(answers[0]["status"], 403, "{answers}");
+    assert_eq!(answers[1]["value"], json!({ "QueueSize": 2 }));
+    assert_eq!(answers[1]["request"], requests[1]);
+    assert_eq!(answers[2]["status"], 400);
+    assert_eq!(post(&bob)[1]["status"], 404);
+    assert_eq!(client.call("GET /api/jolokia/version", "").0, 401);
+}
