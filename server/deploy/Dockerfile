@@ -5,9 +5,10 @@ COPY . .
 RUN cargo install --locked --profile dist --path server --root /out
 
 FROM debian:bookworm-slim
-# The broker verifies OIDC providers and databases with the system's CAs. The Compose file needs openssl.
+# The broker verifies OIDC providers and databases with the system's CAs. The Compose file needs openssl, and the
+# Helm chart needs curl.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates openssl \
+    && apt-get install --yes --no-install-recommends ca-certificates curl openssl \
     && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 corriere && install -d -o corriere /var/lib/corriere
 COPY --from=build /out/bin/corriere /usr/local/bin/corriere

@@ -138,6 +138,9 @@ mod server {}
 #[doc = include_str!("../../docs/guide/production.md")]
 mod production {}
 
+#[doc = include_str!("../../docs/guide/kubernetes.md")]
+mod kubernetes {}
+
 #[doc = include_str!("../../docs/guide/runbook.md")]
 mod runbook {}
 

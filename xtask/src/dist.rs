@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use xshell::cmd;
 
-use crate::programs::find_or_install;
+use crate::programs::{find_or_install, install_from_conda_forge};
 use crate::workspace::Workspace;
 
 #[derive(Debug, clap::Args)]
@@ -57,4 +57,32 @@ pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     let is_root = cmd!(shell, "id -u").read()? == "0";
     let bash = if is_root { cmd!(shell, "bash") } else { cmd!(shell, "sudo bash") };
     bash.arg("tests/package/sandbox.sh").arg(&packages).run().context("the package test failed")
+}
+
+/// Installs the Helm chart on a Kubernetes API server, and runs its pods in network namespaces.
+pub(crate) fn test_chart(workspace: &Workspace) -> Result<()> {
+    let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
+    let mut path = std::env::var("PATH")?;
+    for (name, package) in [
+        ("etcd", "etcd"),
+        ("helm", "kubernetes-helm=4"),
+        ("kubectl", "kubernetes-client=1.34"),
+        ("kube-apiserver", "kubernetes-server=1.34"),
+    ] {
+        path = format!("{}/bin:{path}", install_from_conda_forge(workspace, name, package)?.display());
+    }
+    // This builds the server with the same features as the other tests, and so reuses their build.
+    workspace.cargo_test().args(["--test=cli", "--no-run"]).run()?;
+    let is_root = cmd!(shell, "id -u").read()? == "0";
+    let env = if is_root { cmd!(shell, "env") } else { cmd!(shell, "sudo env") };
+    let isolated = env.arg(format!("PATH={path}")).args([
+        "unshare",
+        "--net",
+        "--pid",
+        "--fork",
+        "--kill-child",
+        "--mount-proc",
+    ]);
+    let script = isolated.args(["python3", "tests/chart/check.py"]).arg(target.join("debug/corriere"));
+    script.run().context("the test of the Helm chart failed")
 }

@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::interop::{self, CHAOS_SECONDS_VAR};
 use crate::workspace::Workspace;
-use crate::{checks, package, platforms};
+use crate::{checks, dist, package, platforms};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
@@ -31,7 +31,8 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
-    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip both tests.
+    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip both tests,
+    /// and that of the Helm chart.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
     /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
@@ -42,10 +43,25 @@ pub(crate) struct Options {
     /// Run only the mixed soak.
     #[arg(long)]
     only_mixed: bool,
+    /// Run only the test of the Helm chart.
+    #[arg(long, conflicts_with = "only_mixed")]
+    only_chart: bool,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options { minutes, chaos_minutes, seed, cases, cluster_faults, mixed_minutes, only_mixed } = *options;
+    let Options {
+        minutes,
+        chaos_minutes,
+        seed,
+        cases,
+        cluster_faults,
+        mixed_minutes,
+        only_mixed,
+        only_chart,
+    } = *options;
+    if only_chart {
+        return dist::test_chart(workspace);
+    }
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     if only_mixed {
         return run_mixed(workspace, mixed_minutes, first_seed);
@@ -91,6 +107,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", cluster_faults.to_string())];
         let tests = workspace.cargo_test().args(["--test=cluster", "--test=cli"]).envs(env);
         tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
+        dist::test_chart(workspace)?;
     }
 
     if minutes > 0 {
