@@ -114,6 +114,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is refusing logins, because too many are waiting."
           runbook_url: docs/guide/runbook.md#corriereloginsoverflowing
+      - alert: CorriereLoginsFailing
+        expr: increase(corriere_logins_failed_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Logins keep failing on {{ $labels.instance }}."
+          runbook_url: docs/guide/runbook.md#corriereloginsfailing
+      - alert: CorriereConnectionsRefused
+        expr: increase(corriere_connections_refused_total[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing connections."
+          runbook_url: docs/guide/runbook.md#corriereconnectionsrefused
+      - alert: CorriereQuotaFilling
+        expr: corriere_quota_used / corriere_quota_limit >= 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.user }} uses {{ $value | humanizePercentage }} of its quota of {{ $labels.resource }}."
+          runbook_url: docs/guide/runbook.md#corrierequotafilling
+      - alert: CorriereCertificateExpiring
+        expr: corriere_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days, or has expired."
+          runbook_url: docs/guide/runbook.md#corrierecertificateexpiring
       - alert: CorriereBridgeDown
         expr: corriere_bridge_up == 0
         for: 5m

@@ -155,3 +155,24 @@ tests:
         exp_samples:
           - { labels: '{alertname="CorriereFilesSetAside", member="a"}', value: 1 }
           - { labels: '{alertname="CorriereMemberDamaged", member="b"}', value: 1 }
+  - name: one broker keeps turning clients away, and one does so briefly
+    interval: 1m
+    input_series:
+      - { series: 'corriere_logins_failed_total{instance="bad"}', values: 0+1x20 }
+      - { series: 'corriere_logins_failed_total{instance="good"}', values: 0x15 3x5 }
+      - { series: 'corriere_connections_refused_total{instance="bad"}', values: 0+1x20 }
+      - { series: 'corriere_connections_refused_total{instance="good"}', values: 0x15 3x5 }
+      - { series: 'corriere_quota_used{instance="bad"}', values: 95x20 }
+      - { series: 'corriere_quota_used{instance="good"}', values: 50x20 }
+      - { series: 'corriere_quota_limit{instance="bad"}', values: 100x20 }
+      - { series: 'corriere_quota_limit{instance="good"}', values: 100x20 }
+      - { series: 'corriere_certificate_expiry_timestamp_seconds{instance="bad"}', values: 86400x20 }
+      - { series: 'corriere_certificate_expiry_timestamp_seconds{instance="good"}', values: 8640000x20 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="CorriereLoginsFailing", instance="bad"}', value: 1 }
+          - { labels: '{alertname="CorriereConnectionsRefused", instance="bad"}', value: 1 }
+          - { labels: '{alertname="CorriereQuotaFilling", instance="bad"}', value: 1 }
+          - { labels: '{alertname="CorriereCertificateExpiring", instance="bad"}', value: 1 }

@@ -13,12 +13,15 @@ use axum::response::{IntoResponse, Response};
 use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus, DurableSubscription};
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
+use corriere_net::tls::ServerTls;
 
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
 use crate::context::Caller;
 use crate::model::{DestinationInfo, MemberInfo, QuotaInfo};
 
+/// The number of destinations, and of durable subscriptions, that have series. Clients choose their names.
+const MAX_NAMED: usize = 1_000;
 /// The number of quotas that the metrics report. External logins can supply any number of user names.
 const MAX_QUOTA_SERIES: usize = 500;
 /// The number of prepared XA branches that the metrics name.
@@ -111,9 +114,14 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     text.add("protocol_connections", "Open connections that use the protocol.", by_protocol);
 
     // Temporary destinations have unique names, so they would create an unbounded number of series.
-    let destinations = status.destinations.iter().filter(|it| !it.destination.is_temporary());
+    let mut named: Vec<_> = status.destinations.iter().filter(|it| !it.destination.is_temporary()).collect();
+    named.sort_by_cached_key(|it| {
+        Reverse((needs_attention(&status, it), it.stats.pending, it.stats.total_in()))
+    });
+    let omitted = truncate(&mut named);
+    text.add("broker_omitted_destinations", "Destinations that have no series.", [("", omitted)]);
     let destinations: Vec<_> =
-        destinations.map(|it| (destination_labels(it), describe(context, it))).collect();
+        named.iter().map(|it| (destination_labels(it), describe(context, it))).collect();
     for (name, help, value) in DESTINATION_METRICS {
         text.add(
             &format!("destination_{name}"),
@@ -131,9 +139,12 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     });
     text.add("destination_stalled", "Present while the destination is stalled for the given reason.", stalls);
 
-    add_scrubbing(&mut text, &status);
+    add_scrubbing(&mut text, &status, &named);
 
-    let subscriptions = caller.subscriptions();
+    let mut subscriptions = caller.subscriptions();
+    subscriptions.sort_by_key(|it| Reverse(it.counts.pending));
+    let omitted = truncate(&mut subscriptions);
+    text.add("broker_omitted_subscriptions", "Durable subscriptions that have no series.", [("", omitted)]);
     let pending = subscriptions.iter().map(|it| (subscription_labels(it), it.counts.pending));
     text.add("subscription_pending_messages", "Messages in the durable subscription.", pending);
     let active = subscriptions.iter().map(|it| (subscription_labels(it), it.is_active.into()));
@@ -152,6 +163,20 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     );
 
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
+}
+
+/// Returns whether an alert depends on the destination's series, however few messages it has.
+fn needs_attention(broker: &BrokerStatus, status: &DestinationStatus) -> bool {
+    status.blocked_sends > 0
+        || (status.is_dead_letter_queue && status.stats.pending > 0)
+        || broker.scrub.as_ref().is_some_and(|it| it.damaged_messages.contains_key(&status.destination))
+}
+
+/// Keeps the first [`MAX_NAMED`] items, and returns the number of the others.
+fn truncate<T>(items: &mut Vec<T>) -> u64 {
+    let omitted = items.len().saturating_sub(MAX_NAMED);
+    items.truncate(MAX_NAMED);
+    omitted as u64
 }
 
 fn add_branches(text: &mut Exposition, caller: &Caller, branches: &[BranchStatus]) {
@@ -181,12 +206,20 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
             "Logins refused because too many were waiting.",
             network.overflowed_logins(),
         ),
+        ("logins_failed_total", "Logins whose credentials were not accepted.", network.failed_logins()),
+        (
+            "connections_refused_total",
+            "Connections refused by a limit or in the TLS handshake.",
+            network.refused_connections(),
+        ),
     ] {
         text.add(name, help, [("", value)]);
     }
+    let expiry = network.tls().and_then(ServerTls::expiry).map(|time| ("", time));
+    text.add("certificate_expiry_timestamp_seconds", "When broker.tls.certificate expires.", expiry);
 }
 
-fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus) {
+fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus, named: &[&DestinationStatus]) {
     let Some(scrub) = &status.scrub else { return };
     text.add(
         "broker_store_damaged",
@@ -194,8 +227,7 @@ fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus) {
         [("", scrub.damage.is_some().into())],
     );
     text.add("broker_store_scrubs_total", "Complete passes of the scrubber.", [("", scrub.passes)]);
-    let destinations = status.destinations.iter().filter(|it| !it.destination.is_temporary());
-    let damaged = destinations.map(|it| {
+    let damaged = named.iter().map(|it| {
         (destination_labels(it), scrub.damaged_messages.get(&it.destination).copied().unwrap_or(0))
     });
     text.add("destination_damaged_messages", "Stored messages that cannot be read.", damaged);

@@ -5,6 +5,7 @@ mod hostile;
 mod invalid;
 mod jolokia;
 mod messages;
+mod metrics;
 mod monitoring;
 mod reload;
 mod scheduled;

@@ -183,12 +183,13 @@ impl<P: Protocol> AcceptLoop<P> {
     }
 
     fn reserve_connection(&self, open: usize) -> Result<OwnedSemaphorePermit, String> {
-        match self.maximum_connections {
+        let permit = match self.maximum_connections {
             Some(maximum) if open >= maximum => {
                 Err(format!("connection limit of {maximum} reached (maximumConnections)"))
             }
             _ => self.network.reserve_connection(),
-        }
+        };
+        permit.inspect_err(|_| self.network.count_refusal())
     }
 
     async fn serve(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr, _permit: OwnedSemaphorePermit) {
@@ -277,7 +278,10 @@ impl<P: Protocol> AcceptLoop<P> {
                     Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
                         tracing::debug!(%peer, %error, "client disconnected during the TLS handshake");
                     }
-                    Err(error) => tracing::warn!(%peer, %error, "connection rejected: TLS handshake failed"),
+                    Err(error) => {
+                        self.network.count_refusal();
+                        tracing::warn!(%peer, %error, "connection rejected: TLS handshake failed");
+                    }
                 }
                 None
             }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -90,6 +91,9 @@ struct State {
     budgets: Budgets,
     registry: Arc<Registry>,
     ledger: Ledger,
+    refused_connections: AtomicU64,
+    #[cfg(feature = "security")]
+    failed_logins: AtomicU64,
     cluster_urls: OnceLock<watch::Sender<Vec<String>>>,
 }
 
@@ -117,6 +121,9 @@ impl Network {
             budgets: Budgets::new(options.max_orphaned_send_bytes),
             registry: Arc::default(),
             cluster_urls: OnceLock::new(),
+            refused_connections: AtomicU64::new(0),
+            #[cfg(feature = "security")]
+            failed_logins: AtomicU64::new(0),
             ledger: Ledger::new(options.quotas.clone()),
             options,
         }))
@@ -266,6 +273,16 @@ impl Network {
         })
     }
 
+    /// Returns the number of connections that were refused because of a connection limit or a failed TLS handshake.
+    #[must_use]
+    pub fn refused_connections(&self) -> u64 {
+        self.0.refused_connections.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_refusal(&self) {
+        self.0.refused_connections.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn reserve_rejection(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.rejections).try_acquire_owned().ok()
     }
@@ -315,6 +332,13 @@ impl Network {
         self.security().map_or(0, Security::overflowed_logins)
     }
 
+    /// Returns the number of logins whose credentials were rejected or could not be verified. A client without
+    /// credentials does not count, because HTTP clients first try without them.
+    #[must_use]
+    pub fn failed_logins(&self) -> u64 {
+        self.0.failed_logins.load(Ordering::Relaxed)
+    }
+
     /// Returns the certificate that the client of `stream` has presented, if clients may log in with one.
     #[must_use]
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS has certificates"))]
@@ -346,7 +370,11 @@ impl Network {
         address: std::net::IpAddr,
     ) -> Result<Login, AuthenticationError> {
         let Some(security) = self.security() else { return Ok(Principal::unrestricted().into()) };
-        match security.log_in(user, password.unwrap_or_default(), certificate, address).await? {
+        let result = security.log_in(user, password.unwrap_or_default(), certificate, address).await;
+        if result.is_err() {
+            self.0.failed_logins.fetch_add(1, Ordering::Relaxed);
+        }
+        match result? {
             Some(login) => Ok(login),
             None if self.0.options.allow_anonymous => Ok(security.anonymous().into()),
             None => Err(AuthenticationError::Invalid),

@@ -44,6 +44,7 @@ struct Acceptors {
     /// The contents of the certificate files when they were last loaded. A reload compares them with the
     /// files on disk to detect changes.
     contents: [Option<Vec<u8>>; 2],
+    expiry: Option<u64>,
     server_only: TlsAcceptor,
     mutual: Option<TlsAcceptor>,
     optionally_mutual: Option<TlsAcceptor>,
@@ -80,6 +81,12 @@ impl ServerTls {
             tracing::info!(target: "corriere::audit", "TLS certificates reloaded");
         }
         Ok(())
+    }
+
+    /// Returns the earliest expiry in the certificate chain that is in use, in seconds since the Unix epoch.
+    #[must_use]
+    pub fn expiry(&self) -> Option<u64> {
+        self.acceptors.lock().expiry
     }
 
     /// Returns whether a CA is configured for verifying client certificates.
@@ -130,6 +137,11 @@ pub fn is_valid_for_host(certificate: &[u8], host: &str) -> bool {
     verify_server_name(&parsed, &name).is_ok()
 }
 
+fn expiry_of(der: &CertificateDer<'_>) -> Option<u64> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    u64::try_from(certificate.validity().not_after.timestamp()).ok()
+}
+
 impl Files {
     fn contents(&self) -> [Option<Vec<u8>>; 2] {
         [Some(&self.certificate), self.client_ca.as_ref()].map(|path| fs::read(path?).ok())
@@ -143,6 +155,7 @@ impl Files {
             server_only: self.acceptor(None, false)?,
             mutual: verifying(true).transpose()?,
             optionally_mutual: verifying(false).transpose()?,
+            expiry: pem::certificates(&self.certificate)?.iter().filter_map(expiry_of).min(),
         })
     }
 
