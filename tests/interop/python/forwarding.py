@@ -183,13 +183,14 @@ def check(ann, bob, change):
     output = f"topic://output.{name}"
     bob.subscribe(source)
     ann.subscribe(output)
-    ann.send(f"topic://{name}", "tea", {"region": "eu", **properties})
+    # The broker keeps a copy of MQTT properties that are not sorted, which must not hide those that it adds.
+    ann.send(f"topic://{name}", "tea", {"region": "eu", "item": "1", **properties})
     if change == "failing":
         rejecter.reject(f"queue://{name}")
     for _ in range(count):
         expect(bob, source, "ann", added)
         bob.forward(output)
-        expect(ann, output, "bob", set())
+        expect(ann, output, "bob", added if isinstance(ann, Mqtt) else set())
     bob.send(output, "end", {})
     assert ann.receive(output)[0] == "end"
 
@@ -197,6 +198,6 @@ def check(ann, bob, change):
 rejecter = Stomp("bob")
 anns, bobs = ([protocol(user) for protocol in (OpenWire, Amqp, Stomp, Mqtt, Rest)] for user in ("ann", "bob"))
 for ann, bob, change in itertools.product(anns, bobs, ["delayed", "failing", "routed"]):
-    # MQTT cannot read a dead-letter queue.
-    if not (change == "failing" and isinstance(bob, Mqtt)):
+    # MQTT has no schedules of its own, and cannot read a dead-letter queue.
+    if (change, type(ann)) != ("delayed", Mqtt) and (change, type(bob)) != ("failing", Mqtt):
         check(ann, bob, change)
