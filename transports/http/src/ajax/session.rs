@@ -125,6 +125,8 @@ struct Batch {
     deliveries: Vec<(Listener, u64)>,
     /// When the poll was answered, on the steady clock.
     answered: Option<Timestamp>,
+    /// Whether a [`LONG_PAUSE`] preceded the poll.
+    was_late: bool,
     /// A message that the poll has left for the next one.
     deferred: Option<(Listener, Dispatch)>,
 }
@@ -197,7 +199,11 @@ impl Session {
             Some(time) if has_arrived || batch.deliveries.is_empty() => Some(self.clock.steady().since(time)),
             _ => None,
         };
-        let fresh = Batch { receipt: random_id(), deferred: batch.deferred.take(), ..Batch::default() };
+        // A single long pause can also be the script's wait after an error.
+        let was_late = pause.is_some_and(|it| it >= LONG_PAUSE);
+        let is_pace_known = pause.is_some() && (!was_late || batch.was_late);
+        let fresh =
+            Batch { receipt: random_id(), was_late, deferred: batch.deferred.take(), ..Batch::default() };
         let previous = std::mem::replace(&mut *batch, fresh);
         settle(previous, has_arrived).await?;
 
@@ -215,8 +221,8 @@ impl Session {
                 body::make_room(meter, elements.len() + dispatch.message.size()).await;
                 let element =
                     format::element(&self.id_of(&listener), &listener.destination, dispatch.message.body());
-                // The receipt of a large response depends on the pause, which a small response reveals first.
-                if pause.is_none() && elements.len() + element.len() > SINGLE_PACKET_BYTES {
+                // The receipt of a large response depends on the page's pace, which small responses reveal first.
+                if !is_pace_known && elements.len() + element.len() > SINGLE_PACKET_BYTES {
                     batch.deliveries.pop();
                     batch.deferred = Some((listener, dispatch));
                     break;
@@ -243,7 +249,7 @@ impl Session {
             listeners.rotate_left(1);
         }
         batch.answered = Some(self.clock.steady());
-        let is_short = elements.len() > SINGLE_PACKET_BYTES && pause.is_some_and(|it| it < LONG_PAUSE);
+        let is_short = elements.len() > SINGLE_PACKET_BYTES && !was_late;
         let lifetime = if is_short { SHORT_RECEIPT_LIFETIME } else { IDLE_TIMEOUT };
         Ok(Answer { elements, receipt: batch.receipt.clone(), lifetime })
     }
