@@ -108,6 +108,7 @@ async fn ack_that_follows_its_unsubscribe_is_no_error() {
     peer.send("q", &["order"]).await;
     let message = peer.message("order").await;
     peer.write(format!("UNSUBSCRIBE\nid:s\n\n\0ACK\nid:{}\n\n\0", message.header("ack"))).await;
+    peer.write(format!("ACK\nsubscription:s\nmessage-id:{}\n\n\0", message.header("message-id"))).await;
     peer.subscribe("q").await;
     peer.message("order").await;
 }

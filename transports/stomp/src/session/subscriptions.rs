@@ -90,8 +90,14 @@ impl Subscriptions {
         self.open.values().any(Subscription::has_unacked)
     }
 
-    /// Returns whether the `id` of an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
+    /// Returns whether an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
     pub(super) fn has_closed(&self, frame: &Frame<'_>) -> bool {
+        // The names of closed subscriptions are not kept, so any unknown name counts once there is one.
+        if let Some(name) = frame.get("subscription")
+            && frame.get("id").is_none()
+        {
+            return !self.by_name.contains_key(name) && self.last_id > self.open.len() as u64;
+        }
         let Some((prefix, _)) = frame.get("id").and_then(|id| id.split_once('-')) else { return false };
         prefix
             .parse::<u64>()
