@@ -28,6 +28,9 @@ const MAX_BODY_BYTES: usize = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most names and attribute values in one HTTP response. Each pattern of a bulk request can match every bean.
 const MAX_VALUES: usize = 200_000;
+/// The most requests with a wildcard in one HTTP request, and the most attributes in one request.
+const MAX_PATTERNS: usize = 64;
+const MAX_ATTRIBUTES: usize = 64;
 
 pub(super) fn router() -> Router<Arc<Context>> {
     Router::new()
@@ -77,7 +80,7 @@ async fn respond(caller: Caller, requests: Value, ignores_errors: bool) -> ApiRe
     let task = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         let (beans, unix_seconds) = (Beans::visible_to(&caller), caller.context.now().0 / 1000);
-        let mut agent = Agent { beans: &beans, unix_seconds, ignores_errors, values: 0 };
+        let mut agent = Agent { beans: &beans, unix_seconds, ignores_errors, values: 0, patterns: 0 };
         match requests {
             Value::Array(list) => Value::Array(list.into_iter().map(|it| agent.answer(it)).collect()),
             single => agent.answer(single),
@@ -93,6 +96,8 @@ struct Agent<'a> {
     ignores_errors: bool,
     /// The number of values in the answers so far.
     values: usize,
+    /// The number of requests with a wildcard so far.
+    patterns: usize,
 }
 
 impl Agent<'_> {
@@ -110,6 +115,13 @@ impl Agent<'_> {
         let request = Request::deserialize(request).map_err(|error| Failure::Invalid(error.to_string()))?;
         if request.target.is_some() {
             return Err(Failure::Unsupported("proxy requests are not available".to_owned()));
+        }
+        self.patterns += usize::from(request.mbean.contains(['*', '?']));
+        if self.patterns > MAX_PATTERNS || request.attributes().len() > MAX_ATTRIBUTES {
+            let reason = format!(
+                "expected at most {MAX_PATTERNS} patterns, and {MAX_ATTRIBUTES} attributes in a list"
+            );
+            return Err(Failure::Invalid(reason));
         }
         match request.operation.to_lowercase().as_str() {
             "version" => Ok(
@@ -133,6 +145,7 @@ impl Agent<'_> {
         if found.is_empty() {
             return Err(Failure::NoBean(request.mbean.clone()));
         }
+        self.count(found.len())?;
         let mut by_name = Map::new();
         for (name, destination) in found {
             let mut values = Map::new();
