@@ -62,15 +62,16 @@ impl Translator {
             let (store, pem) = (self.store_path(source, "keyStore"), shell_word(&certificate));
             let command = format!(
                 "keytool -importkeystore -srckeystore {store} -destkeystore {pem}.p12 -deststoretype PKCS12 && \
-                 openssl pkcs12 -nodes -in {pem}.p12 -out {pem} && rm {pem}.p12"
+                 openssl pkcs12 -nodes -in {pem}.p12 -out {pem}.new && mv {pem}.new {pem} && rm {pem}.p12"
             );
             self.ask_for_export(source, "keyStore", &command);
         }
         if verifies_clients {
             lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
             if !ca.exists() {
-                let store = self.store_path(source, "trustStore");
-                let command = format!("keytool -list -rfc -keystore {store} > {}", shell_word(&ca));
+                let (store, pem) = (self.store_path(source, "trustStore"), shell_word(&ca));
+                let command =
+                    format!("keytool -list -rfc -keystore {store} > {pem}.new && mv {pem}.new {pem}");
                 self.ask_for_export(source, "trustStore", &command);
             }
         }

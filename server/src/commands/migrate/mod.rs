@@ -97,7 +97,7 @@ fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
     }
     report.extend(files.iter().map(|path| format!("Wrote {path}.")));
     if changes == 0 {
-        report.push("The configuration is safe to run.".to_owned());
+        report.push("Nothing is left to decide. Read the notes, and run the configuration.".to_owned());
     }
     let configuration = comments + &output::render(&settings);
     terminal.print(

@@ -83,7 +83,7 @@ impl Translator {
             self.change(
                 plugin,
                 "",
-                "has no authorization entries that can be read, so access is denied; add `[broker.permissions]`",
+                "may have rules that cannot be read, so access is denied; add `[broker.permissions]`",
             );
             self.set(plugin, "broker.permissions.nobody", "queue = \">\"");
         }
@@ -128,6 +128,7 @@ impl Translator {
             }
             Some(Access::Anonymous) if !self.has_unknown_plugin => {
                 self.set(broker, "broker", "allow_anonymous = true");
+                self.note(broker, "", "everybody who reaches the broker may do everything, as on ActiveMQ");
             }
             Some(Access::Anonymous | Access::Loopback) | None => {}
         }

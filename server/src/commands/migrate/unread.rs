@@ -25,7 +25,8 @@ const DEAD_LETTERS: &str = "individualDeadLetterStrategy sharedDeadLetterStrateg
 /// The plugins that are known to keep no client out.
 const PERMISSIVE_PLUGINS: &str = "loggingBrokerPlugin traceBrokerPathPlugin destinationDotFilePlugin \
     connectionDotFilePlugin runtimeConfigurationPlugin statisticsBrokerPlugin timeStampingBrokerPlugin redeliveryPlugin \
-    discardingDLQBrokerPlugin virtualSelectorCacheBrokerPlugin";
+    discardingDLQBrokerPlugin virtualSelectorCacheBrokerPlugin forcePersistencyModeBrokerPlugin \
+    destinationPathSeparatorPlugin udpTraceBrokerPlugin multicastTraceBrokerPlugin";
 
 /// Element names or simple class names, and their verdict.
 const ELEMENTS: &[(&str, Verdict)] = &[
@@ -306,10 +307,14 @@ impl Translator {
 
 /// Returns the first plugin that has not been read and that may restrict access. Call it after reading the plugins.
 pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
-    // Spring can also set the plugins by reference, or as a property.
-    if broker.peek("plugins").is_some() || broker.children.iter().any(|it| it.peek("name") == Some("plugins"))
-    {
-        return Some(broker);
+    // Spring can also set these by reference, or as a property.
+    for name in ["plugins", "messageAuthorizationPolicy"] {
+        if broker.peek(name).is_some() || broker.children.iter().any(|it| it.peek("name") == Some(name)) {
+            return Some(broker);
+        }
+    }
+    if let Some(policy) = broker.children.iter().find(|it| it.name == "messageAuthorizationPolicy") {
+        return Some(policy);
     }
     let mut plugins = broker.all("plugins").into_iter().flat_map(|it| &it.children);
     plugins.find(|plugin| !plugin.is_read.get() && !lists(PERMISSIVE_PLUGINS, &plugin.name))
