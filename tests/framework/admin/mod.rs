@@ -3,7 +3,9 @@
 mod backup;
 mod hostile;
 mod invalid;
+mod jolokia;
 mod messages;
+mod metrics;
 mod monitoring;
 mod reload;
 mod scheduled;

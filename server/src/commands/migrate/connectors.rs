@@ -1,11 +1,12 @@
 //! Transport connectors and network connectors.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use corriere_core::DestinationPattern;
 
 use super::output::{array, check, quote};
-use super::translator::{Translator, encode, everything, split_list};
+use super::translator::{Access, Translator, encode, everything, split_list};
 use super::xml::Element;
 
 /// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.` prefix.
@@ -57,21 +58,41 @@ impl Translator {
         let (certificate, ca) = (self.directory.join("broker.pem"), self.directory.join("client-ca.pem"));
         let mut lines = format!("certificate = {}", quote(&certificate.to_string_lossy()));
         if !certificate.exists() {
-            let advice =
-                format!("export the key store to {}, and run this command again", certificate.display());
-            self.change(source, "keyStore", advice);
+            // `keytool` reads both JKS and PKCS#12, including the old ciphers that OpenSSL 3 refuses.
+            let (store, pem) = (self.store_path(source, "keyStore"), shell_word(&certificate));
+            let command = format!(
+                "keytool -importkeystore -srckeystore {store} -destkeystore {pem}.p12 -deststoretype PKCS12 && \
+                 openssl pkcs12 -nodes -in {pem}.p12 -out {pem}.new && mv {pem}.new {pem} && rm {pem}.p12"
+            );
+            self.ask_for_export(source, "keyStore", &command);
         }
         if verifies_clients {
             lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
             if !ca.exists() {
-                let advice =
-                    format!("export the trust store to {}, and run this command again", ca.display());
-                self.change(source, "trustStore", advice);
+                let (store, pem) = (self.store_path(source, "trustStore"), shell_word(&ca));
+                let command =
+                    format!("keytool -list -rfc -keystore {store} > {pem}.new && mv {pem}.new {pem}");
+                self.ask_for_export(source, "trustStore", &command);
             }
         }
         let table = format!("[broker.tls]\n{lines}");
         self.set(source, "broker.tls", lines);
         table
+    }
+
+    /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the file does not give it.
+    fn store_path(&self, context: &Element, attribute: &str) -> String {
+        match context.peek(attribute).map(|location| self.locate(location)) {
+            Some(Ok(path)) => shell_word(&path),
+            Some(Err(_)) | None => attribute.to_uppercase(),
+        }
+    }
+
+    fn ask_for_export(&mut self, context: &Element, attribute: &str, command: &str) {
+        let directory = shell_word(&self.directory);
+        let advice =
+            format!("export it with `(umask 077 && mkdir -p {directory} && {command})`, and migrate again");
+        self.change(context, attribute, advice);
     }
 
     fn listen_url(
@@ -94,7 +115,7 @@ impl Translator {
             return None;
         }
         if scheme.starts_with("ws") {
-            self.change(
+            self.note(
                 connector,
                 "uri",
                 "browsers are refused until you add `allowedOrigins=ORIGIN` to the URL",
@@ -140,16 +161,28 @@ impl Translator {
             options.push(format!("auto.protocols={}", served.join(",")));
         }
 
+        Some(url(self.listen_host(connector, host), &options))
+    }
+
+    /// Returns `host` if other machines may reach the broker, and otherwise a loopback address.
+    fn listen_host<'a>(&mut self, connector: &Element, host: &'a str) -> &'a str {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) || self.users.is_some() {
-            return Some(url(host, &options));
+        if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) {
+            return host;
         }
-        let advice = format!(
-            "listens on 127.0.0.1 instead of {host}, because the broker has no users; add them with `corriere user \
-             add`, set `broker.users_file` and restore the address"
-        );
-        self.change(connector, "uri", advice);
-        Some(url("127.0.0.1", &options))
+        let reason = match self.access {
+            Some(Access::Loopback) => return "127.0.0.1",
+            _ if self.has_unknown_plugin => {
+                "a plugin that is not translated may restrict access; replace its rules, remove it from the file, and \
+                 run this command again"
+            }
+            Some(Access::Users | Access::Anonymous) => return host,
+            None => {
+                "the broker has no users; choose `--access users`, `--access loopback` or `--access anonymous`"
+            }
+        };
+        self.change(connector, "uri", format!("listens on 127.0.0.1 instead of {host}, because {reason}"));
+        "127.0.0.1"
     }
 
     fn multicast_url(&mut self, element: &Element, attribute: &str, uri: &str) -> Option<String> {
@@ -409,6 +442,10 @@ impl BridgeKeys {
         lines.push(format!("max_hops = {}\nprefetch = {}", self.max_hops, self.prefetch));
         lines.join("\n")
     }
+}
+
+fn shell_word(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
 }
 
 fn overlaps_any(patterns: &[DestinationPattern], other: &DestinationPattern) -> bool {

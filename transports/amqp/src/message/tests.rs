@@ -1,9 +1,10 @@
 use corriere_core::client::set_send_headers;
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
+use corriere_core::schedule::REPEAT;
 use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};
 
 use super::sections::*;
-use super::{check_user_id, decode, encode};
+use super::{decode, encode};
 use crate::codec::{Value, Writer};
 
 const NOW: Timestamp = Timestamp(1_000);
@@ -113,6 +114,7 @@ fn sender_cannot_forge_the_verified_user() {
 
 #[test]
 fn forwarded_message_has_the_user_id_of_its_verified_sender() {
+    let names = |bytes: &[u8], user: &str| Sections::parse(bytes).unwrap().user_id_matches(user);
     let mut message = receive(&build(|writer| {
         writer.described(PROPERTIES).list(|fields| {
             fields.null();
@@ -122,14 +124,14 @@ fn forwarded_message_has_the_user_id_of_its_verified_sender() {
     // Without users, the broker has no verified name to compare with.
     let mut delivered = Vec::new();
     encode(&mut delivered, &message, 1, NOW, false);
-    check_user_id(&delivered, "admin").unwrap();
-    check_user_id(&delivered, "shop").unwrap_err();
+    assert!(names(&delivered, "admin"));
+    assert!(!names(&delivered, "shop"));
 
     for user in [None, Some("shop")] {
         corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
-        check_user_id(&deliver(&message), user.unwrap_or_default()).unwrap();
+        assert!(names(&deliver(&message), user.unwrap_or_default()));
     }
-    check_user_id(&deliver(&message), "admin").unwrap_err();
+    assert!(!names(&deliver(&message), "admin"));
 }
 
 #[test]
@@ -241,5 +243,19 @@ fn forwarded_message_has_its_new_id_and_destination_and_keeps_a_nested_body() {
         let fields: Vec<_> = sections.properties.map(|field| field.value().text()).collect();
         assert_eq!((fields[0], fields[2]), (Some("ID:app:1:1:1"), Some(to)));
         assert_eq!(sections.encoded_body, nested_list);
+    }
+}
+
+#[test]
+fn schedule_that_the_broker_has_removed_is_not_delivered() {
+    for (section, name) in [(ANNOTATIONS, "x-opt-delivery-repeat"), (APPLICATION_PROPERTIES, REPEAT)] {
+        let mut message = receive(&build(|writer| {
+            writer.described(section).map(|map| {
+                map.symbol(name);
+                map.int(2);
+            });
+        }));
+        message.properties_mut_unchecked().remove(REPEAT).unwrap();
+        assert_eq!(receive(&deliver(&message)).properties().get(REPEAT), None, "{name}");
     }
 }
