@@ -216,6 +216,7 @@ impl ConnectionFactory {
     pub fn for_broker(&self, address: &str) -> Self {
         let (scheme, target) = split_scheme(address);
         let url = FactoryUrl {
+            provider_options: None,
             address: address.to_owned(),
             scheme: scheme.to_owned(),
             target: target.to_owned(),
