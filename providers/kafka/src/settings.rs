@@ -123,7 +123,7 @@ impl Settings {
         }
         match name {
             "createTopics" => {
-                self.creates_topics = value.parse().map_err(|_| "expected `true` or `false`")?
+                self.creates_topics = value.parse().map_err(|_| "expected `true` or `false`")?;
             }
             "partitions" => self.partitions = Some(parse_positive(value)?),
             "start" => self.start = Some(parse_start(value)?),
