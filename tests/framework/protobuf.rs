@@ -1,5 +1,7 @@
 //! Tests `Proto<T>` as a payload. `prost` treats `u32` and `String` as Protobuf's wrapper messages.
 
+#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+
 use corriere::prelude::*;
 use corriere_tests::client_helpers::or_timeout;
 

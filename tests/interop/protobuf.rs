@@ -1,5 +1,7 @@
 //! Tests requests and replies with Google's Protobuf library for Java.
 
+#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+
 use corriere::prelude::*;
 use corriere_tests::application_helpers::application_builder;
 

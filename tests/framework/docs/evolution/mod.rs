@@ -1,5 +1,7 @@
 //! Runs the examples of the chapter on evolving a payload. They are tests, which rustdoc does not run.
 
+#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+
 mod added_field;
 mod renamed_type_id;
 mod two_versions;
