@@ -121,7 +121,7 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     }
     env.clock = Clock::manual(start);
     let broker = env.restart(broker, Shutdown::Kill);
-    for (seconds, burst) in [(7_320, 5), (1, 6), (1, 6)] {
+    for (seconds, burst) in [(0, 5), (60, 5), (7_260, 5), (1, 6), (1, 6)] {
         env.clock.advance(seconds * SECOND);
         expect_pending(&broker, &bursts, burst).await;
     }

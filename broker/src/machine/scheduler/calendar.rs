@@ -68,7 +68,7 @@ impl Calendar {
         due: Timestamp,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if is_repeating(schedule, count) {
+        if schedule.repeats == Schedule::FOREVER || !count.is_multiple_of(u64::from(schedule.repeats) + 1) {
             let late = now.since(due).as_millis().checked_rem(schedule.period.as_millis()).unwrap_or(0);
             return Some(
                 now.saturating_add(schedule.period - Duration::from_millis(late as u64)).min(LATEST),
@@ -93,7 +93,9 @@ impl Calendar {
             return due;
         }
         let next_from = |time| self.next(schedule, count, time, time).unwrap_or(due);
-        if !is_repeating(schedule, count) && due <= next_from(now.saturating_add(MAX_CRON_SET_BACK)) {
+        // This includes the repetitions within a slot, because the next slot is computed from the last of them.
+        let has_slots = schedule.cron.is_some() && schedule.repeats != Schedule::FOREVER;
+        if has_slots && due <= next_from(now.saturating_add(MAX_CRON_SET_BACK)) {
             return due;
         }
         due.min(next_from(now))
@@ -120,11 +122,6 @@ impl Calendar {
         let slot = cron.find_next_occurrence(&start, false).map_err(|_| never())?;
         Ok(Timestamp(slot.timestamp().as_millisecond() as u64))
     }
-}
-
-/// Returns whether the delivery after the first `count` follows the schedule's period.
-fn is_repeating(schedule: &Schedule, count: u64) -> bool {
-    schedule.repeats == Schedule::FOREVER || !count.is_multiple_of(u64::from(schedule.repeats) + 1)
 }
 
 /// Returns whether the day and month fields can match. Every day of a leap year and of a common year falls on
