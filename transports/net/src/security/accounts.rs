@@ -304,11 +304,8 @@ impl Security {
             let (account, password) = (account.clone(), password.to_owned());
             place.run(move || verify(account.as_deref(), &password)).await.ok_or(BUSY)?
         } else {
-            // The attempt was a guess only if it has been compared with the cache.
-            match cached_hash {
-                Some(_) => failures.remember_wrong(fingerprint),
-                None => failures.refund(),
-            }
+            // This must not depend on the cache, or the next error would reveal that the user exists.
+            failures.turn_away(fingerprint);
             return Err(self.refuse(user, peer, BUSY));
         };
         if is_right && let Some(account) = account {
@@ -405,7 +402,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_queue_charges_only_guesses_against_the_cache() {
+    async fn full_queue_does_not_reveal_who_has_logged_in() {
+        let security = security();
+        set_password(&security, "right");
+        assert_eq!(log_in(&security, "right").await, Ok(()));
+        let _place = security.hashing.join(PEER);
+        for user in ["device", "nobody"] {
+            for guess in ["a", "a", "b", "a"] {
+                assert_eq!(security.authenticate(user, guess, PEER).await.map(drop), Err(BUSY), "{user}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn full_queue_charges_guesses_but_not_retries() {
         let security = security();
         set_password(&security, "right");
         let place = security.hashing.join(PEER);

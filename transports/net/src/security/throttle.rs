@@ -24,11 +24,13 @@ pub(super) struct Failures {
     until: Instant,
     /// The fingerprints of the latest wrong passwords.
     wrong: VecDeque<u64>,
+    /// The fingerprint of the latest password that the broker was too busy to verify.
+    turned_away: Option<u64>,
 }
 
 impl Failures {
     fn new(now: Instant) -> Self {
-        Self { until: now, wrong: VecDeque::new() }
+        Self { until: now, wrong: VecDeque::new(), turned_away: None }
     }
 
     /// Charges a login whose password has the given `fingerprint`, and returns an error if the password must not be
@@ -47,6 +49,13 @@ impl Failures {
             return Err(AuthenticationError::Invalid);
         }
         Ok(())
+    }
+
+    /// Ends an attempt that the broker was too busy to verify. Retrying the same password is not a guess, so it is free.
+    pub(super) fn turn_away(&mut self, fingerprint: u64) {
+        if self.turned_away.replace(fingerprint) == Some(fingerprint) {
+            self.refund();
+        }
     }
 
     pub(super) fn remember_wrong(&mut self, fingerprint: u64) {
