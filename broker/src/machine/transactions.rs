@@ -153,8 +153,8 @@ impl Transaction {
     }
 
     /// Fails if the transaction may not take another send or acknowledgement.
-    pub(crate) fn check_room(&self) -> Result<(), ProviderError> {
-        self.share.as_ref().map_or(Ok(()), UncommittedShare::check_room)
+    pub(crate) fn check_room(&self, id: &TransactionId) -> Result<(), ProviderError> {
+        self.share.as_ref().map_or(Ok(()), |share| share.check_room(id))
     }
 
     pub(crate) fn add_blocked_send(&mut self, number: u64) {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corriere_core::TransactionId;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Account, Resource};
 
@@ -44,7 +45,7 @@ impl UncommittedShare {
     }
 
     /// Fails if the connection has reached its limit. The request that reaches the limit may exceed it.
-    pub(crate) fn check_room(&self) -> Result<(), ProviderError> {
+    pub(crate) fn check_room(&self, id: &TransactionId) -> Result<(), ProviderError> {
         let (total, limit) = (self.total.load(Ordering::Relaxed), self.limit);
         if total < limit {
             return Ok(());
@@ -53,6 +54,10 @@ impl UncommittedShare {
             "the connection's transactions hold {total} of {limit} messages; commit more often, or allow 1 KiB for \
              each message (`broker.quotas.buffered_bytes`)"
         );
+        if self.own >= limit {
+            // This is not back pressure, because the same transaction would fail again however long its client waits.
+            return Err(ProviderError::RolledBack { transaction: id.to_string(), reason, is_full: false });
+        }
         Err(ProviderError::QuotaExceeded { reason })
     }
 }

@@ -418,6 +418,20 @@ fn transacted(destination: &Destination, transaction: u64) -> Command {
     send(non_persistent(destination, 1), Some(TransactionId::Local(transaction)))
 }
 
+/// Asserts that `command` fails transaction 1, with errors that a listener does not retry for ever.
+#[track_caller]
+fn assert_can_never_fit(harness: &mut Harness, command: Command) {
+    let rejection = harness.call(EVE, command).unwrap_err();
+    let commit = harness.commit(EVE, 1);
+    harness.finish_postponed();
+    for error in [rejection, harness.outcome(commit).unwrap().clone().unwrap_err()] {
+        assert!(
+            !error.is_full() && error.to_string().contains("`broker.quotas.buffered_bytes`"),
+            "{error:?}"
+        );
+    }
+}
+
 #[test]
 fn transaction_that_receives_more_than_its_limit_fails_instead_of_waiting() {
     for credit in [window(u32::MAX), Credit::Explicit] {
@@ -434,7 +448,7 @@ fn transaction_that_receives_more_than_its_limit_fails_instead_of_waiting() {
         harness.begin(EVE, 1);
         harness.ack_in(consumer, 1, 1, MAX_UNSETTLED);
         let ack = acknowledge(consumer, 1, u64::MAX, AckKind::Standard, Some(TransactionId::Local(1)));
-        assert_exceeds(&mut harness, ack, Resource::BufferedBytes);
+        assert_can_never_fit(&mut harness, ack);
     }
 }
 
@@ -472,7 +486,7 @@ fn transacted_send_counts_only_the_senders_own_durable_subscriptions() {
     }
     harness.begin(EVE, 1);
     (0..MAX_UNSETTLED / 4).for_each(|_| harness.call_ok(EVE, transacted(&prices, 1)));
-    assert_exceeds(&mut harness, transacted(&prices, 1), Resource::BufferedBytes);
+    assert_can_never_fit(&mut harness, transacted(&prices, 1));
 }
 
 /// Starts a broker whose store is so full that each user's share holds one [`half_share`] message, but not two.

@@ -99,7 +99,7 @@ impl Machine {
     fn check_transaction(&mut self, connection: ConnectionKey, ack: &Ack) -> Result<(), ProviderError> {
         let Some(id) = &ack.transaction else { return Ok(()) };
         let transaction = self.transactions.active(connection, id)?;
-        if can_be_transacted(&ack.kind) { transaction.check_room() } else { Ok(()) }
+        if can_be_transacted(&ack.kind) { transaction.check_room(id) } else { Ok(()) }
     }
 
     /// Like [`Self::apply_ack`], in a later step than the command. The transaction may have ended or filled up.

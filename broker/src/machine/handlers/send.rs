@@ -90,7 +90,7 @@ impl Machine {
             if let Some(reason) = transaction.failure() {
                 return Err(rolled_back(&transaction_key(connection, id), &reason));
             }
-            transaction.check_room()?;
+            transaction.check_room(id)?;
         }
         if !self.clients.has_producer((connection, send.producer)) {
             return Err(not_found("producer", send.producer));
