@@ -12,12 +12,16 @@ pub(crate) fn create_temp(parent: &Path) -> Result<TempDir> {
     let error = || format!("cannot create a directory in {}", parent.display());
     fs::create_dir_all(parent).with_context(error)?;
     let parent = parent.canonicalize().with_context(error)?;
-    // On systems without /proc, the mount list is empty and tmpfs is not detected.
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    if file_system_type(&mounts, &parent) == Some("tmpfs") {
+    if file_system(&parent).as_deref() == Some("tmpfs") {
         bail!("{} is on tmpfs; set --directory to a path on a real disk", parent.display());
     }
     tempfile::Builder::new().prefix("corriere-bench-").tempdir_in(&parent).with_context(error)
+}
+
+/// Returns the type of the file system that contains the absolute path `directory`, or `None` without `/proc`.
+pub(crate) fn file_system(directory: &Path) -> Option<String> {
+    let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
+    file_system_type(&mounts, directory).map(str::to_owned)
 }
 
 /// Returns the type of the file system that contains `directory`. `mounts` is a mount table in the format of

@@ -15,6 +15,8 @@ pub(crate) struct Record {
     pub(crate) scenario: String,
     /// The number of the round, starting at 1.
     pub(crate) run: u32,
+    /// A description of the processor and the disk. A resumed run can mix machines.
+    pub(crate) machine: String,
     #[serde(flatten)]
     pub(crate) fields: Value,
 }
@@ -37,6 +39,17 @@ impl Results {
 
     pub(crate) fn contains(&self, scenario: &str, run: u32) -> bool {
         self.0.iter().any(|record| record.scenario == scenario && record.run == run)
+    }
+
+    /// Returns the machines in the order of their first result.
+    pub(crate) fn machines(&self) -> Vec<&str> {
+        let mut machines = Vec::new();
+        for record in &self.0 {
+            if !machines.contains(&record.machine.as_str()) {
+                machines.push(record.machine.as_str());
+            }
+        }
+        machines
     }
 
     /// Returns the value of `field` in each round of `scenario`.

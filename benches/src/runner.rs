@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
+use crate::directory::file_system;
 use crate::measure::SERVER_VARIABLE;
 use crate::process::run_for_json;
 use crate::report;
@@ -37,6 +38,9 @@ pub(crate) struct Runner {
     /// Directory for the report, its charts and the raw results.
     #[arg(long, value_name = "DIR", default_value = "target/benches")]
     output: PathBuf,
+    /// Also write the comparison with the project's own targets to this Markdown file.
+    #[arg(long, value_name = "FILE", conflicts_with = "brief")]
+    targets: Option<PathBuf>,
     /// Resume an earlier run: reuse the results in the output directory and run only the missing
     /// measurements.
     #[arg(long)]
@@ -53,6 +57,7 @@ impl Runner {
             fs::write(&path, "")?;
         }
         let (mut results, mut failures) = (Results::load(&path)?, 0);
+        let machine = self.describe_machine(directory)?;
         for run in 1..=if self.quick { 1 } else { self.rounds } {
             for scenario in sections.iter().flat_map(Section::commands) {
                 if results.contains(&scenario, run) {
@@ -62,7 +67,7 @@ impl Runner {
                 match run_for_json(&mut self.command(&scenario, directory)?) {
                     Ok(fields) => {
                         eprintln!("{fields}");
-                        results.append(&path, Record { scenario, run, fields })?;
+                        results.append(&path, Record { scenario, run, machine: machine.clone(), fields })?;
                     }
                     Err(error) => {
                         eprintln!("{error:#}");
@@ -72,8 +77,27 @@ impl Runner {
             }
         }
         print!("{}", report::write(output, &sections, &results)?);
+        let targets = report::targets(&sections, &results)?;
+        print!("\n{targets}");
+        if let Some(path) = &self.targets {
+            fs::write(path, targets)?;
+        }
         ensure!(failures == 0, "{failures} measurements failed; use --resume to repeat them");
         Ok(())
+    }
+
+    /// Describes the processor, and the disk by its file system and the measured time of an fsync.
+    fn describe_machine(&self, directory: &Path) -> Result<String> {
+        let cores = std::thread::available_parallelism()?;
+        let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let model = info.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
+        let model = model.unwrap_or(env::consts::ARCH);
+        let file_system = file_system(directory).unwrap_or_else(|| "an unknown file system".to_owned());
+        let fsync = run_for_json(&mut self.command("fsync", directory)?)?;
+        let micros = fsync["p50_us"].as_f64().context("the fsync workload reported no latency")?;
+        Ok(format!(
+            "{cores} cores ({model}), and a disk with {file_system} whose median fsync takes {micros:.0} µs"
+        ))
     }
 
     fn sections(&self) -> Result<Vec<Section>> {

@@ -1,6 +1,9 @@
 //! The schema of `suite.toml`, which lists the measurements and their targets.
 
-use anyhow::Result;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
 use serde::Deserialize;
 
 /// The result field that rows and charts show by default.
@@ -23,6 +26,8 @@ pub(crate) struct Section {
     pub(crate) text: String,
     /// Whether `--quick` runs the section.
     pub(crate) quick: bool,
+    /// Whether the section's rows form the summary chart, which the README shows.
+    pub(crate) summary: bool,
     pub(crate) rows: Vec<Row>,
     pub(crate) charts: Vec<Chart>,
     /// A command whose result is a table of operations and their ratios, which replaces the rows.
@@ -52,11 +57,8 @@ pub(crate) struct Row {
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,
-    /// Whether the row appears in the summary chart.
-    pub(crate) headline: bool,
-    /// The commands of other rows that measure the peer in another configuration. The summary chart shows the
-    /// highest result of these commands and of `baselines`.
-    pub(crate) headline_baselines: Vec<String>,
+    /// The name under which the report's conclusions quote the score, in braces.
+    pub(crate) quoted_as: Option<String>,
 }
 
 /// A chart of throughput against one parameter.
@@ -80,9 +82,15 @@ pub(crate) struct Line {
     command: String,
 }
 
+/// Reads a file of this package at run time, so that editing it needs no optimized build.
+pub(crate) fn read_source(name: &str) -> Result<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+    fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+}
+
 impl Suite {
     pub(crate) fn load() -> Result<Self> {
-        Ok(toml::from_str(include_str!("../suite.toml"))?)
+        Ok(toml::from_str(&read_source("suite.toml")?)?)
     }
 }
 
@@ -123,15 +131,6 @@ impl Chart {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn headline_baselines_are_measured_in_the_same_section() {
-        for section in Suite::load().unwrap().sections {
-            for command in section.rows.iter().flat_map(|row| &row.headline_baselines) {
-                assert!(section.commands().contains(command), "{command}");
-            }
-        }
-    }
 
     #[test]
     fn removing_the_peers_keeps_each_scenario_and_its_comparison_with_corriere() {

@@ -16,9 +16,9 @@ use std::{env, fs};
 const DEBIAN_SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
 const INSTALLATION_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Erlang VM flags. Each node gets one scheduler and does not busy-wait, so that several nodes can share a
-/// small machine.
-const ERLANG_FLAGS: &str = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none \
+/// Erlang VM flags. The schedulers do not busy-wait, as RabbitMQ advises for a machine that it shares with other
+/// processes.
+const ERLANG_FLAGS: &str = "+sbwt none +sbwtdcpu none +sbwtdio none \
                             -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}";
 
 /// A RabbitMQ cluster with its own port mapper (`epmd`). Dropping the cluster kills its processes.

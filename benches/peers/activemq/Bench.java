@@ -50,7 +50,7 @@ import org.springframework.jms.support.converter.MessageType;
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
             "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval",
-            "database", "window", "json", "pipeline");
+            "database", "window", "json", "pipeline", "workers");
     private static final Destination FORWARDED = new ActiveMQQueue("bench.forwarded");
     private static final int TIMESTAMP_DIGITS = 20;
 
@@ -114,7 +114,7 @@ public final class Bench {
         List<JmsTemplate> templates = new ArrayList<>();
         while (templates.size() < number("connections", 1)) templates.add(template(factory));
         if (batch > 1) startTransactedConsumer(factory);
-        else startListeners(factory);
+        else startWorkers(factory);
         runPhase(templates, number("warm-up", 4));
         System.out.println(runPhase(templates, number("seconds", 3)));
     }
@@ -131,6 +131,8 @@ public final class Bench {
             KahaDBPersistenceAdapter store = new KahaDBPersistenceAdapter();
             store.setDirectory(new File(options.get("data"), "kahadb"));
             store.setJournalDiskSyncStrategy("always");
+            // With the default, a sparse file, each fsync also writes the file system's metadata.
+            store.setPreallocationStrategy("zeros");
             store.getLocker().setLockAcquireSleepInterval((long) number("lock-interval", 10_000));
             broker.setPersistenceAdapter(store);
         }
@@ -166,6 +168,15 @@ public final class Bench {
         template.setReceiveTimeout(60_000);
         if (json) template.setMessageConverter(jsonConverter);
         return template;
+    }
+
+    /**
+     * Gives each worker its own container, and thus its own connection. The consumers of one container share a
+     * connection, whose commands ActiveMQ handles in sequence, so they could not share an fsync.
+     */
+    private void startWorkers(ConnectionFactory factory) throws InterruptedException {
+        if (fanOut > 1 && number("workers", 1) > 1) throw new IllegalArgumentException("a subscriber has one worker");
+        for (int worker = 0; worker < number("workers", 1); worker++) startListeners(factory);
     }
 
     private void startListeners(ConnectionFactory factory) throws InterruptedException {

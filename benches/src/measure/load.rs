@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use serde_json::Value;
 
@@ -18,6 +18,8 @@ const JVM_WARM_UP_SECONDS: f64 = 4.0;
 const STORE_WARM_UP_SECONDS: f64 = 2.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
+    let has_workers = matches!(load.client, Client::Corriere | Client::Spring);
+    ensure!(has_workers || load.workers == 1, "--workers requires the Corriere or the Spring client");
     let scheme = match load.client {
         Client::Stomp => "stomp",
         Client::Mqtt => "mqtt",
@@ -69,6 +71,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .args(load.database.map(|url| format!("--database={url}")))
         .args(load.subscribers.map(|count| format!("--subscribers={count}")))
         .args(load.selectors.map(|count| format!("--selectors={count}")))
+        .args((load.workers > 1).then(|| format!("--workers={}", load.workers)))
         .args((load.connections > 1).then(|| format!("--connections={}", load.connections)));
     run_for_json(&mut command)
 }

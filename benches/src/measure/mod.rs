@@ -54,7 +54,7 @@ pub(crate) enum Workload {
     /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a hand-written
     /// `lapin` loop.
     Rabbitmq(Load),
-    /// Measure a stream on a NATS server that fsyncs each message.
+    /// Measure a NATS stream on disk. It fsyncs each message only with `--persistent`.
     Nats {
         retention: nats::Retention,
         /// Number of servers, each with a replica of the stream.

@@ -1,4 +1,4 @@
-//! Measures a NATS stream that fsyncs each message, with a minimal client for its text protocol.
+//! Measures a NATS stream on disk, with a minimal client for its text protocol.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -117,18 +117,15 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
 }
 
 /// Measures one durable consumer and the configured number of producers, each on its own connection to the
-/// stream's leader.
+/// stream's leader. Without `--persistent`, the stream confirms a message before its fsync.
 pub(super) async fn measure(
     shape: &Shape,
     retention: Retention,
     replicas: usize,
     directory: &Path,
 ) -> Result<Value> {
-    ensure!(
-        shape.persistent && shape.batch == 1 && shape.url.is_none(),
-        "the NATS client requires --persistent, and supports neither --batch nor --url"
-    );
-    let servers = Server::start_nats(replicas, directory)?;
+    ensure!(shape.batch == 1 && shape.url.is_none(), "the NATS client supports neither --batch nor --url");
+    let servers = Server::start_nats(replicas, shape.persistent, directory)?;
     let addresses: Vec<_> = servers.iter().map(|server| server.url.trim_start_matches("nats://")).collect();
 
     let retention = match retention {

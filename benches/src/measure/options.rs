@@ -91,8 +91,8 @@ pub(crate) struct Load {
     /// Number of queues, each with its own listener.
     #[arg(long, default_value_t = 1, conflicts_with = "client")]
     pub(crate) queues: u32,
-    /// Number of workers per listener.
-    #[arg(long, default_value_t = 1, conflicts_with = "client")]
+    /// Number of workers per listener. With Spring, each has its own connection.
+    #[arg(long, default_value_t = 1)]
     pub(crate) workers: u32,
     /// Make the handler sleep for 1 ms per message.
     #[arg(long, conflicts_with = "client")]

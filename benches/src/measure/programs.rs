@@ -86,9 +86,9 @@ impl Server {
         Ok(Self { process, url, admin, startup })
     }
 
-    /// Starts `count` NATS servers whose streams fsync each message before they confirm it. Each server is named
-    /// `node` followed by its index.
-    pub(super) fn start_nats(count: usize, directory: &Path) -> Result<Vec<Self>> {
+    /// Starts `count` NATS servers, each named `node` followed by its index. With `fsync`, a stream fsyncs each
+    /// message before it confirms it. Otherwise it does every two minutes, which is the default of NATS.
+    pub(super) fn start_nats(count: usize, fsync: bool, directory: &Path) -> Result<Vec<Self>> {
         let program = built("peers/bin/nats-server")?;
         if !program.exists() {
             run(Command::new("sh").arg(Path::new(PEERS).join("install-nats.sh")).arg(&program))
@@ -101,7 +101,10 @@ impl Server {
         let mut servers = Vec::new();
         for (index, port) in ports.iter().enumerate() {
             let (address, store) = (free_address()?, directory.join(index.to_string()));
-            let jetstream = format!("store_dir: '{}', sync_interval: always", store.display());
+            let mut jetstream = format!("store_dir: '{}'", store.display());
+            if fsync {
+                jetstream += ", sync_interval: always";
+            }
             let mut config =
                 format!("listen: '{address}'\nserver_name: node{index}\njetstream {{ {jetstream} }}\n");
             if count > 1 {
@@ -187,7 +190,7 @@ pub(super) fn java(directory: &Path) -> Result<Command> {
         run(Command::new("javac").arg("-cp").arg(&classpath).arg("-d").arg(classes).arg(source))?;
     }
     let mut command = Command::new("java");
-    command.args(["-Xms256m", "-Xmx1g", "-cp"]).arg(classpath).arg("Bench");
+    command.args(["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", "-cp"]).arg(classpath).arg("Bench");
     command.arg(format!("--data={}", directory.display()));
     Ok(command)
 }

@@ -10,7 +10,7 @@ use super::format::number;
 use super::score::Comparison;
 use crate::suite::{Chart, Row};
 
-const COLORS: [RGBColor; 2] = [RGBColor(37, 99, 235), RGBColor(217, 119, 6)];
+const COLORS: [RGBColor; 3] = [RGBColor(37, 99, 235), RGBColor(217, 119, 6), RGBColor(5, 150, 105)];
 const TITLE_FONT: (&str, u32) = ("sans-serif", 21);
 const FONT: (&str, u32) = ("sans-serif", 16);
 
@@ -18,8 +18,8 @@ const FONT: (&str, u32) = ("sans-serif", 16);
 /// scenario has its own scale, because throughput differs between scenarios by orders of magnitude.
 pub(super) fn summary(path: &Path, rows: &[(&Row, Comparison)]) -> Result<()> {
     const ROW_HEIGHT: usize = 44;
-    const BAR_LEFT: i32 = 270;
-    const BAR_WIDTH: f64 = 340.0;
+    const BAR_LEFT: i32 = 380;
+    const BAR_WIDTH: f64 = 270.0;
     let canvas = SVGBackend::new(path, (820, (56 + ROW_HEIGHT * rows.len()) as u32)).into_drawing_area();
     canvas.fill(&WHITE)?;
     let area =

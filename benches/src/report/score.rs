@@ -81,6 +81,7 @@ mod tests {
         let record = |(name, run, rate): (&str, _, _)| Record {
             scenario: name.into(),
             run,
+            machine: String::new(),
             fields: json!({ THROUGHPUT: rate }),
         };
         let row = Row { ours: "ours".into(), baselines: vec!["a".into(), "b".into()], ..Row::default() };
