@@ -95,7 +95,6 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     install_node_packages(shell)?;
     build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
     build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
-    let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
@@ -107,7 +106,13 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         }
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
-    dist::test(workspace)?;
+    dist::test(workspace)
+}
+
+/// Repeats the RabbitMQ provider's tests on RabbitMQ 4.
+pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
+    install_missing(&workspace.shell, |package| matches!(package, "python3-pika" | "iproute2"))?;
+    let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")

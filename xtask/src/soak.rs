@@ -110,6 +110,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         ];
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_ORDERS", 1_000.to_string())];
         workspace.cargo_test().args(test).envs(env).run()?;
+
+        eprintln!("\n==> the provider on RabbitMQ 4");
+        interop::run_on_rabbitmq4(workspace)?;
     }
 
     if chaos_minutes > 0 {
