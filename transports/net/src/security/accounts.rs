@@ -421,6 +421,7 @@ mod tests {
         let place = security.hashing.join(PEER);
         for _ in 0..30 {
             assert_eq!(log_in(&security, "right").await, Err(BUSY));
+            assert_eq!(log_in(&security, "old").await, Err(BUSY));
         }
         drop(place);
         assert_eq!(log_in(&security, "right").await, Ok(()));

@@ -24,13 +24,13 @@ pub(super) struct Failures {
     until: Instant,
     /// The fingerprints of the latest wrong passwords.
     wrong: VecDeque<u64>,
-    /// The fingerprint of the latest password that the broker was too busy to verify.
-    turned_away: Option<u64>,
+    /// The fingerprints of the latest passwords that the broker was too busy to verify.
+    turned_away: VecDeque<u64>,
 }
 
 impl Failures {
     fn new(now: Instant) -> Self {
-        Self { until: now, wrong: VecDeque::new(), turned_away: None }
+        Self { until: now, wrong: VecDeque::new(), turned_away: VecDeque::new() }
     }
 
     /// Charges a login whose password has the given `fingerprint`, and returns an error if the password must not be
@@ -53,8 +53,11 @@ impl Failures {
 
     /// Ends an attempt that the broker was too busy to verify. Retrying the same password is not a guess, so it is free.
     pub(super) fn turn_away(&mut self, fingerprint: u64) {
-        if self.turned_away.replace(fingerprint) == Some(fingerprint) {
+        if self.turned_away.contains(&fingerprint) {
             self.refund();
+        } else {
+            self.turned_away.truncate(MAX_WRONG_PASSWORDS - 1);
+            self.turned_away.push_front(fingerprint);
         }
     }
 
