@@ -60,7 +60,7 @@ pub(crate) enum Workload {
     #[cfg(feature = "providers")]
     #[command(subcommand)]
     Provider(providers::Scenario),
-    /// Measure a stream on a NATS server that fsyncs each message.
+    /// Measure a NATS stream on disk. It fsyncs each message only with `--persistent`.
     Nats {
         retention: nats::Retention,
         /// Number of servers, each with a replica of the stream.
