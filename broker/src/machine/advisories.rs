@@ -322,4 +322,8 @@ impl Advisories {
     pub(crate) fn endpoint_count(&self) -> usize {
         self.endpoints.len()
     }
+
+    pub(crate) fn subscriber_count(&self) -> usize {
+        self.subscribers.len()
+    }
 }

@@ -57,7 +57,7 @@ impl StepContext {
     }
 
     pub(crate) fn renew_budget(&mut self) {
-        self.budget = WorkBudget::default();
+        self.budget = self.budget.renewed();
     }
 
     /// Schedules a queue for dispatch, unless it is already scheduled.

@@ -59,9 +59,6 @@ pub(crate) enum OnStored {
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.
     ConsumerOpened { consumer: ConsumerKey, request: RequestId },
-    /// Count down a subscribe request whose wildcard consumer has changed consumer queues in one of its several steps.
-    /// It succeeds even if the store has rejected the change, because consumers must be able to drain a full store.
-    ConsumerAttached(RequestId),
     /// Finish a transaction's commit or prepare request.
     Decision { transaction: TransactionKey, decision: Decision, request: RequestId },
 }

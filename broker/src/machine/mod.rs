@@ -27,10 +27,10 @@ mod queue;
 mod records;
 mod scheduler;
 mod sequence_map;
-mod settlements;
 mod state;
 mod store_shares;
 mod store_writes;
+mod tasks;
 mod timers;
 mod transactions;
 mod transfers;
@@ -39,6 +39,7 @@ mod unsettled;
 mod usage;
 mod warnings;
 
+pub use budget::StepLimits;
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
     AdminAction, AdminRequest, Batch, Discard, Effects, FlowWarning, Input, MessageOperation,

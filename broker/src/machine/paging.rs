@@ -82,7 +82,7 @@ pub(crate) struct Spills {
     pub(crate) writing: Vec<Spilling>,
     /// The queue entries of the uncommitted messages in `writing` that have been committed since.
     pub(crate) committed: LookupMap<StoredId, EntryKey>,
-    /// The error from the last spill write, if that write failed. Spilling is paused until the error is
+    /// The error from the last spill write, if that write failed. Spilling stops until the error is
     /// cleared.
     pub(crate) error: Option<String>,
 }

@@ -7,21 +7,22 @@ use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
 use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
+use super::budget::{StepLimits, WorkBudget};
 use super::cache::MessageCache;
 use super::clients::Clients;
 use super::clients::dispatch_marks::DispatchMarks;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
+use super::destinations::{Destinations, DurableSubscriptions, Publications, RetainedMessages};
 use super::ids::{ConnectionKey, transaction_key};
 use super::mailboxes::Mailboxes;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::records::Records;
 use super::scheduler::Scheduler;
-use super::settlements::Settlements;
 use super::store_shares::StoreShares;
 use super::store_writes::StoreWrites;
+use super::tasks::Tasks;
 use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
@@ -61,6 +62,7 @@ use crate::status::subscriptions::DurableSubscription;
 pub struct Machine {
     pub(super) context: StepContext,
     pub(super) timers: Timers,
+    pub(super) tasks: Tasks,
     pub(super) clients: Clients,
     pub(super) attempts: AttemptTracker,
     pub(super) marks: DispatchMarks,
@@ -70,14 +72,12 @@ pub struct Machine {
     pub(super) mailboxes: Mailboxes,
     pub(super) records: Records,
     pub(super) publications: Publications,
-    pub(super) reaper: Reaper,
     pub(super) admission: Admission,
     pub(super) store_shares: StoreShares,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
     /// `None` unless the duplicate ids are still being loaded after a restart.
     pub(super) held: Option<HeldInputs>,
-    pub(super) settlements: Settlements,
     pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
@@ -95,6 +95,7 @@ impl Machine {
         Self {
             context: StepContext::default(),
             timers: Timers::default(),
+            tasks: Tasks::default(),
             clients: Clients::default(),
             attempts: AttemptTracker::default(),
             marks: DispatchMarks::default(),
@@ -103,13 +104,11 @@ impl Machine {
             mailboxes: Mailboxes::default(),
             records: Records::default(),
             publications: Publications::default(),
-            reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
             store_shares: StoreShares::new(),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
             held: None,
-            settlements: Settlements::default(),
             scheduler: Scheduler::new(&config),
             cache: MessageCache::new(config.memory_limit),
             pager: Pager::new(false, &config),
@@ -120,6 +119,14 @@ impl Machine {
             writes: StoreWrites::new(),
             destinations: Destinations::new(config),
         }
+    }
+
+    /// Replaces the default sizes at which the machine divides its work.
+    #[must_use]
+    pub fn with_step_limits(mut self, limits: StepLimits) -> Self {
+        *self.context.budget() = WorkBudget::new(limits.work);
+        self.writes.set_max_operations(limits.batch_operations);
+        self
     }
 
     /// Returns the statistics of a destination. For a topic, the statistics are summed over all its
@@ -146,11 +153,6 @@ impl Machine {
     #[must_use]
     pub fn pending_writes(&self) -> usize {
         self.writes.in_flight()
-    }
-
-    /// Returns whether an operation that settles many messages needs further ticks.
-    pub(crate) fn is_settling(&self) -> bool {
-        !self.settlements.is_empty()
     }
 
     /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure of work.

@@ -12,6 +12,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::provider::ProviderError;
 use corriere_store::StoreOperation;
 
+use super::budget::StepLimits;
 use super::errors::Expected;
 use super::ids::{BatchId, RequestId};
 use super::io::Batch;
@@ -53,6 +54,8 @@ pub(crate) struct StoreWrites<C> {
     batches: Vec<Unsubmitted<C>>,
     /// Whether more operations may be added to the last batch in `batches`.
     is_last_open: bool,
+    /// The size at which a batch takes no further independent operations.
+    max_operations: usize,
     /// Batches that move or copy one message each. They are submitted after `batches`.
     transfers: Vec<Unsubmitted<C>>,
     in_flight: BTreeMap<BatchId, Waiters<C>>,
@@ -68,12 +71,22 @@ impl<C: Continuation> StoreWrites<C> {
         Self {
             batches: Vec::new(),
             is_last_open: false,
+            max_operations: StepLimits::default().batch_operations,
             transfers: Vec::new(),
             in_flight: BTreeMap::new(),
             appends_in_flight: 0,
             requests: LookupMap::new(),
             last_id: 0,
         }
+    }
+
+    pub(crate) fn set_max_operations(&mut self, count: usize) {
+        self.max_operations = count;
+    }
+
+    /// Returns whether the last batch is so large that [`Self::record`] will start another.
+    pub(crate) fn is_last_full(&self) -> bool {
+        self.batches.last().is_some_and(|(operations, _)| operations.len() >= self.max_operations)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -106,7 +119,7 @@ impl<C: Continuation> StoreWrites<C> {
             Some((operations, _)) if self.is_last_open && !needs_own_batch => operations.push(operation),
             _ => self.batches.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
         }
-        self.is_last_open = !needs_own_batch;
+        self.is_last_open = !needs_own_batch && !self.is_last_full();
     }
 
     /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use [`Self::extend_last`].
@@ -211,6 +224,7 @@ impl<C: Continuation> StoreWrites<C> {
             if !is_awaited
                 && let Some(last) = output.last_mut()
                 && !last.is_awaited
+                && last.operations.len() < self.max_operations
                 && last.operations.iter().chain(&operations).all(is_removal)
             {
                 last.operations.extend(operations);

@@ -1,12 +1,11 @@
-//! Pending timers, ordered by due time, and the work that is waiting for a later step's budget.
+//! Pending timers, ordered by due time.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use corriere_core::Timestamp;
-use corriere_core::collections::LookupSet;
 use corriere_core::time::Moment;
 
-use super::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, TopicKey};
+use super::ids::{EntryKey, QueueKey};
 
 /// A timed event. Timers with the same due time fire in variant order.
 ///
@@ -24,34 +23,12 @@ pub(crate) enum Timer {
     Job(EntryKey),
     /// Retries moving messages to a dead-letter queue after the store rejected the earlier write.
     RetryDeadLetters,
-    /// Continues that retry after it yielded to other work.
-    ResumeDeadLetters,
-    /// Continues the search for overdue messages in a durable subscription whose replacement has failed.
-    ResumeRestored(QueueKey),
     /// Resumes spilling messages to temporary storage after a failed write.
     RetrySpill,
-    /// Frees the next batch of messages from deleted queues.
-    Reap,
     /// Checks for slow consumers. This timer is scheduled only while an advisory topic has subscribers.
     CheckSlowConsumers,
-    /// Resumes a queue's dispatch scan after the scan yielded to other work.
-    ResumeDispatch(QueueKey),
-    /// Resumes a browser's scan or a consumer's redeliveries after they yielded to other work.
-    ResumeConsumer(ConsumerKey),
-    /// Resumes allowing the bodies of a consumer's deliveries to leave memory.
-    ResumeRelease(ConsumerKey),
-    /// Continues a connection's unfinished operations, and then the inputs that wait for them.
-    ResumeSettlement(ConnectionKey),
-    /// Resumes offering a topic's messages to its non-durable subscriptions.
-    ResumePublish(TopicKey),
-    /// Resumes choosing the subscribers of uncommitted messages, so that they can leave memory.
-    ResumeBinding,
-    /// Resumes the search for blocked sends that now fit in memory.
-    ResumeAdmission,
-    /// Resumes the search for blocked sends that must wait for the store since it became full.
-    ResumeStoreFull,
-    /// Resumes releasing the blocked sends that no longer have to wait for the store.
-    ResumeStoreSpace,
+    /// Dispatches a queue of scheduled messages that had to wait.
+    RetryDispatch(QueueKey),
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.
@@ -78,9 +55,8 @@ struct Timeline {
 }
 
 impl Timeline {
-    /// Returns the earliest timer, ignoring the message timers if they are paused.
-    fn first(&self, is_paused: bool) -> Option<(Timestamp, Timer)> {
-        let message_timer = if is_paused { None } else { self.message_timers.first() };
+    fn first(&self, skips_messages: bool) -> Option<(Timestamp, Timer)> {
+        let message_timer = if skips_messages { None } else { self.message_timers.first() };
         self.timed.first().into_iter().chain(message_timer).min().copied()
     }
 
@@ -93,12 +69,6 @@ impl Timeline {
 pub(crate) struct Timers {
     steady: Timeline,
     wall: Timeline,
-    /// Whether message timers that are due are waiting for a later step's budget.
-    is_paused: bool,
-    /// The postponed work in first-in, first-out order, so that expensive work cannot starve the rest.
-    postponed: VecDeque<Timer>,
-    /// The elements of `postponed`.
-    is_postponed: LookupSet<Timer>,
 }
 
 impl Timers {
@@ -130,22 +100,19 @@ impl Timers {
         timers.extend(jobs.into_iter().map(|(due, timer)| (due.min(now), timer)));
     }
 
-    /// Returns the steady time at which the machine needs its next tick.
-    pub(crate) fn wake_at(&self, now: Moment) -> Option<Timestamp> {
-        if self.is_paused || !self.postponed.is_empty() {
-            return Some(now.steady);
-        }
-        self.first(now).map(|(due, _)| due)
+    /// Returns the steady time at which the next timer is due.
+    pub(crate) fn next_due(&self, now: Moment) -> Option<Timestamp> {
+        self.first(now, false).map(|(due, _)| due)
     }
 
-    /// Returns the earliest timer that is not paused, and the steady time at which it is due.
-    fn first(&self, now: Moment) -> Option<(Timestamp, Timer)> {
-        let wall = self.wall.first(self.is_paused).map(|(due, timer)| (now.to_steady(due), timer));
-        self.steady.first(self.is_paused).into_iter().chain(wall).min()
+    fn first(&self, now: Moment, skips_messages: bool) -> Option<(Timestamp, Timer)> {
+        let wall = self.wall.first(skips_messages).map(|(due, timer)| (now.to_steady(due), timer));
+        self.steady.first(skips_messages).into_iter().chain(wall).min()
     }
 
-    pub(crate) fn pop_due(&mut self, now: Moment) -> Option<Timer> {
-        let (due, timer) = self.first(now)?;
+    /// Takes the earliest timer that is due. With `skips_messages`, leaves the timers of single messages.
+    pub(crate) fn pop_due(&mut self, now: Moment, skips_messages: bool) -> Option<Timer> {
+        let (due, timer) = self.first(now, skips_messages)?;
         if due > now.steady {
             return None;
         }
@@ -153,39 +120,12 @@ impl Timers {
         Some(timer)
     }
 
-    /// Holds back the message timers until [`Self::resume_message_timers`], if any of them is due.
-    pub(crate) fn pause_message_timers(&mut self, now: Moment) {
-        self.is_paused =
-            self.steady.has_due_message_timer(now.steady) || self.wall.has_due_message_timer(now.wall());
+    pub(crate) fn has_due_message_timer(&self, now: Moment) -> bool {
+        self.steady.has_due_message_timer(now.steady) || self.wall.has_due_message_timer(now.wall())
     }
 
-    pub(crate) fn resume_message_timers(&mut self) {
-        self.is_paused = false;
-    }
-
-    /// Returns whether an expiry or a job that was due at or before the wall-clock `time` is being held back.
+    /// Returns whether an expiry or a job that was due at or before the wall-clock `time` has not fired yet.
     pub(crate) fn is_holding_back(&self, time: Timestamp) -> bool {
-        self.is_paused && self.wall.has_due_message_timer(time)
-    }
-
-    /// Fires `timer` in a later step, after the work that was postponed earlier.
-    pub(crate) fn postpone(&mut self, timer: Timer) {
-        if self.is_postponed.insert(timer) {
-            self.postponed.push_back(timer);
-        }
-    }
-
-    pub(crate) fn is_postponed(&self, timer: Timer) -> bool {
-        self.is_postponed.contains(&timer)
-    }
-
-    pub(crate) fn postponed_count(&self) -> usize {
-        self.postponed.len()
-    }
-
-    pub(crate) fn pop_postponed(&mut self) -> Option<Timer> {
-        let timer = self.postponed.pop_front()?;
-        self.is_postponed.remove(&timer);
-        Some(timer)
+        self.wall.has_due_message_timer(time)
     }
 }

@@ -23,7 +23,7 @@ use super::ids::{
     transaction_key,
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
-use super::unsettled::UncommittedShare;
+use super::unsettled::Tally;
 use crate::status::{BranchState, BranchStatus};
 
 /// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
@@ -94,7 +94,7 @@ pub(crate) struct Transaction {
     /// The user who pays for a branch that was recovered from the store, if known.
     recovered_owner: Option<Arc<str>>,
     /// Counts the messages towards the limit of the connection that began the transaction, if it has one.
-    share: Option<UncommittedShare>,
+    tally: Option<Tally>,
 }
 
 impl Transaction {
@@ -110,7 +110,7 @@ impl Transaction {
             failure: None,
             _charge: None,
             recovered_owner: None,
-            share: None,
+            tally: None,
         }
     }
 
@@ -147,14 +147,14 @@ impl Transaction {
     }
 
     fn count_messages(&mut self, messages: u64) {
-        if let Some(share) = &mut self.share {
-            share.add(messages);
+        if let Some(tally) = &mut self.tally {
+            tally.add(messages);
         }
     }
 
     /// Fails if the transaction may not take another send or acknowledgement.
     pub(crate) fn check_room(&self) -> Result<(), ProviderError> {
-        self.share.as_ref().map_or(Ok(()), UncommittedShare::check_room)
+        self.tally.as_ref().map_or(Ok(()), Tally::check_transactions)
     }
 
     pub(crate) fn add_blocked_send(&mut self, number: u64) {
@@ -209,11 +209,6 @@ impl Transaction {
             (Decision::Prepare, StoreTransaction::Xa(xid)) => StoreOperation::Prepare(xid.clone()),
             (_, id) => StoreOperation::Commit(id.clone()),
         })
-    }
-
-    /// Returns whether the commit may enqueue messages that are in the store.
-    pub(crate) fn may_store_sends(&self) -> bool {
-        self.is_stored && !self.work.sends.is_empty()
     }
 
     pub(crate) fn rollback_operation(&self) -> Option<StoreOperation> {
@@ -287,7 +282,7 @@ pub(crate) struct Transactions {
     /// The transactions that may hold messages that are only in memory.
     spillable: BTreeSet<TransactionKey>,
     /// The transactions that were taken out of `bindable` although they have unbound messages.
-    paused: BTreeSet<TransactionKey>,
+    deferred: BTreeSet<TransactionKey>,
 }
 
 impl Transactions {
@@ -297,7 +292,7 @@ impl Transactions {
         connection_id: ConnectionId,
         id: TransactionId,
         _charge: Option<Charge>,
-        share: Option<UncommittedShare>,
+        tally: Option<Tally>,
     ) -> Result<(), ProviderError> {
         let key = transaction_key(connection, &id);
         let is_joinable = |it: &Transaction| it.is_xa() && it.phase == Phase::Active;
@@ -318,7 +313,7 @@ impl Transactions {
         let work = Work { origin: Some(connection), ..Work::default() };
         let transaction = self.by_key.entry(key).or_insert_with(|| Transaction {
             _charge,
-            share,
+            tally,
             ..Transaction::new(store_id, work)
         });
         if transaction.is_xa() {
@@ -360,7 +355,7 @@ impl Transactions {
         self.pageable.remove(key);
         self.bindable.remove(key);
         self.spillable.remove(key);
-        self.paused.remove(key);
+        self.deferred.remove(key);
         let transaction = self.by_key.remove(key)?;
         for connection in transaction.participants() {
             self.joined.remove(&(connection, key.1.clone()));
@@ -452,7 +447,7 @@ impl Transactions {
     }
 
     /// Returns the XA branches that a connection has joined.
-    pub(crate) fn branches_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionId> {
+    fn branches_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionId> {
         let range = self.joined.range((connection, TransactionId::Local(0))..);
         range.take_while(move |(participant, _)| *participant == connection).map(|(_, id)| id)
     }
@@ -461,11 +456,7 @@ impl Transactions {
     ///
     /// An XA branch is not rolled back while other connections still take part in it. If it were, those
     /// connections could start the branch again and commit only part of its work.
-    pub(crate) fn leave_branch(
-        &mut self,
-        connection: ConnectionKey,
-        id: TransactionId,
-    ) -> Option<TransactionKey> {
+    fn leave_branch(&mut self, connection: ConnectionKey, id: TransactionId) -> Option<TransactionKey> {
         self.joined.remove(&(connection, id.clone()));
         let key = (NO_CONNECTION, id);
         let transaction = self.by_key.get_mut(&key).expected()?;
@@ -483,7 +474,7 @@ impl Transactions {
     }
 
     /// Returns the local transactions of a connection that can still be rolled back.
-    pub(crate) fn abortable_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionKey> {
+    fn abortable_of(&self, connection: ConnectionKey) -> impl Iterator<Item = &TransactionKey> {
         let range = self.by_key.range((connection, TransactionId::Local(0))..);
         let own = range.take_while(move |(key, _)| key.0 == connection);
         own.filter(|(_, transaction)| !transaction.is_in_doubt()).map(|(key, _)| key)
@@ -491,21 +482,6 @@ impl Transactions {
 
     pub(crate) fn is_xa_in_doubt(&self, id: &TransactionId) -> bool {
         self.by_key.get(&(NO_CONNECTION, id.clone())).is_some_and(Transaction::is_in_doubt)
-    }
-
-    /// Returns the XA branches from `first` on. A prepared one comes with the number that orders it among the others.
-    pub(crate) fn branches_from(
-        &self,
-        first: TransactionKey,
-    ) -> impl Iterator<Item = (&TransactionKey, Option<u64>)> {
-        let branches = self.by_key.range(first..).take_while(|(key, _)| key.0 == NO_CONNECTION);
-        branches
-            .map(|(key, it)| (key, if let Phase::Prepared(order) = it.phase { Some(order) } else { None }))
-    }
-
-    /// Returns the branches that an operator has completed heuristically.
-    pub(crate) fn heuristic_branches(&self) -> impl Iterator<Item = Xid> {
-        self.heuristics.values().map(|branch| branch.xid.clone())
     }
 
     /// Returns the prepared XA branches, oldest first, followed by the heuristically completed branches.
@@ -649,17 +625,17 @@ impl Transactions {
     }
 
     /// Withholds a transaction from [`Self::next_bindable`] until its next send or [`Self::resume_binding`].
-    pub(crate) fn pause_binding(&mut self, key: &TransactionKey) {
+    pub(crate) fn defer_binding(&mut self, key: &TransactionKey) {
         self.bindable.remove(key);
-        self.paused.insert(key.clone());
+        self.deferred.insert(key.clone());
     }
 
-    pub(crate) fn is_binding_paused(&self, key: &TransactionKey) -> bool {
-        self.paused.contains(key)
+    pub(crate) fn is_binding_deferred(&self, key: &TransactionKey) -> bool {
+        self.deferred.contains(key)
     }
 
     pub(crate) fn resume_binding(&mut self) {
-        for key in std::mem::take(&mut self.paused) {
+        for key in std::mem::take(&mut self.deferred) {
             self.bindable.insert(key.clone());
             self.spillable.insert(key);
         }

@@ -16,7 +16,7 @@ use corriere_store::{RemoveReason, StoreOperation};
 
 use super::cache::RoutedMessage;
 use super::errors::Expected;
-use super::ids::{ConsumerKey, EntryKey, Position, QueueKey, RequestId};
+use super::ids::{ConsumerKey, EntryKey, RequestId};
 use super::queue::Entry;
 use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
@@ -67,8 +67,6 @@ pub(crate) struct Transfers {
     retries: Vec<std::vec::IntoIter<Deferred>>,
     /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
     pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
-    /// Where the search for overdue messages continues in each durable subscription whose replacement has failed.
-    pub(crate) restored: LookupMap<QueueKey, Position>,
     /// The partial results of admin requests in progress.
     requests: LookupMap<RequestId, OperationCounts>,
 }

@@ -175,9 +175,9 @@ impl UncommittedSends {
         self.storing_count > 0
     }
 
-    /// Returns the id of the send at `index`, if its message is stored.
-    pub(crate) fn id_at(&self, index: usize) -> Option<&MessageId> {
-        self.sends.get(index)?.id.as_ref()
+    /// Returns the ids of the sends whose messages are stored.
+    pub(crate) fn stored_ids(&self) -> impl Iterator<Item = &MessageId> {
+        self.sends.iter().filter_map(|send| send.id.as_ref())
     }
 
     pub(crate) fn into_vec(self) -> Vec<UncommittedSend> {

@@ -1,5 +1,5 @@
-//! Limits the sends and acknowledgements in each connection's transactions. Each of them keeps a few hundred bytes
-//! that cannot leave memory.
+//! Limits the messages that one connection of a user leaves unsettled, in its transactions and with its consumers.
+//! Each keeps a few hundred bytes that cannot leave memory, and one step may have to commit or return them all.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,58 +7,87 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Account, Resource};
 
-/// The bytes of a user's memory budget that allow one unsettled message. The budget only scales the limit and is not
+/// The bytes of a user's memory budget that allow one uncommitted message. The budget only scales the limit and is not
 /// charged, because a full budget stops reading the commands that would settle the messages.
 const BYTES_PER_MESSAGE: u64 = 1_024;
 /// The lowest limit. It fits the default prefetch of a queue consumer.
 const MIN_MESSAGES: u64 = 1_024;
+/// How many times more deliveries are allowed, because they include what the consumers have prefetched.
+const DELIVERY_FACTOR: u64 = 4;
 
-/// Returns the limit for the clients of `account`, or `None` on a broker without users.
-pub(crate) fn max_unsettled(account: &Account) -> Option<u64> {
-    account.user()?;
-    Some((account.limit(Resource::BufferedBytes) / BYTES_PER_MESSAGE).max(MIN_MESSAGES))
+/// The totals of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Unsettled {
+    uncommitted: Arc<AtomicU64>,
+    deliveries: Arc<AtomicU64>,
 }
 
-/// The number of messages in the transactions that one connection has begun.
-#[derive(Debug, Default)]
-pub(crate) struct UncommittedCount(Arc<AtomicU64>);
+impl Unsettled {
+    pub(crate) fn for_transaction(&self, account: &Account) -> Tally {
+        Tally { total: Arc::clone(&self.uncommitted), own: 0, limit: max_uncommitted(account) }
+    }
 
-impl UncommittedCount {
-    pub(crate) fn share(&self, limit: u64) -> UncommittedShare {
-        UncommittedShare { total: Arc::clone(&self.0), own: 0, limit }
+    pub(crate) fn for_consumer(&self, account: &Account) -> Tally {
+        Tally {
+            total: Arc::clone(&self.deliveries),
+            own: 0,
+            limit: DELIVERY_FACTOR * max_uncommitted(account),
+        }
     }
 }
 
-/// One transaction's part of an [`UncommittedCount`], which is released when the share is dropped.
+fn max_uncommitted(account: &Account) -> u64 {
+    (account.limit(Resource::BufferedBytes) / BYTES_PER_MESSAGE).max(MIN_MESSAGES)
+}
+
+/// The part of a total that belongs to one transaction or consumer. Dropping it releases that part.
 #[derive(Debug)]
-pub(crate) struct UncommittedShare {
+pub(crate) struct Tally {
     total: Arc<AtomicU64>,
     own: u64,
     limit: u64,
 }
 
-impl UncommittedShare {
+impl Tally {
     pub(crate) fn add(&mut self, messages: u64) {
         self.own += messages;
         self.total.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// Fails if the connection has reached its limit. The request that reaches the limit may exceed it.
-    pub(crate) fn check_room(&self) -> Result<(), ProviderError> {
-        let (total, limit) = (self.total.load(Ordering::Relaxed), self.limit);
-        if total < limit {
+    pub(crate) fn remove(&mut self, messages: u64) {
+        self.own -= messages;
+        self.total.fetch_sub(messages, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.total.load(Ordering::Relaxed) >= self.limit
+    }
+
+    /// Fails if the connection's transactions have reached the limit. The request that reaches it may exceed it.
+    pub(crate) fn check_transactions(&self) -> Result<(), ProviderError> {
+        self.check("transactions", "commit more often, or allow 1 KiB")
+    }
+
+    /// Fails if the connection's consumers have reached the limit.
+    pub(crate) fn check_consumers(&self) -> Result<(), ProviderError> {
+        self.check("consumers", "acknowledge more often, prefetch less, or allow 256 bytes")
+    }
+
+    fn check(&self, holders: &str, advice: &str) -> Result<(), ProviderError> {
+        if !self.is_full() {
             return Ok(());
         }
+        let (total, limit) = (self.total.load(Ordering::Relaxed), self.limit);
         let reason = format!(
-            "the connection's transactions hold {total} of {limit} messages; commit more often, or allow 1 KiB for \
-             each message (`broker.quotas.buffered_bytes`)"
+            "the connection's {holders} hold {total} of {limit} messages; {advice} for each message \
+             (`broker.quotas.buffered_bytes`)"
         );
         Err(ProviderError::QuotaExceeded { reason })
     }
 }
 
-impl Drop for UncommittedShare {
+impl Drop for Tally {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.own, Ordering::Relaxed);
+        self.remove(self.own);
     }
 }

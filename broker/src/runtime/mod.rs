@@ -456,9 +456,6 @@ impl BrokerRuntime {
         for connection in connections.keys() {
             self.step(state, Input::Disconnected { connection: *connection });
         }
-        while state.machine.is_settling() && state.stopped.is_none() {
-            self.step(state, Input::Tick);
-        }
         state.connections = connections;
     }
 

@@ -186,7 +186,7 @@ impl BlockedSends {
         self.by_destination.iter().map(|(destination, numbers)| (destination, numbers.len()))
     }
 
-    pub(super) fn for_connection(&self, connection: ConnectionKey) -> impl DoubleEndedIterator<Item = u64> {
+    pub(super) fn for_connection(&self, connection: ConnectionKey) -> impl Iterator<Item = u64> {
         let producers = (connection, ProducerId(0))..=(connection, ProducerId(u64::MAX));
         self.by_producer.range(producers).flat_map(|(_, producer)| producer.iter().copied())
     }

@@ -216,19 +216,7 @@ impl Admission {
 
     /// Returns the sequence numbers (`SendRequest::number`) of a connection's blocked sends.
     pub(crate) fn blocked_from(&self, connection: ConnectionKey) -> BTreeSet<u64> {
-        self.sends_from(connection).collect()
-    }
-
-    /// Like [`Self::blocked_from`], in no particular order.
-    pub(crate) fn sends_from(&self, connection: ConnectionKey) -> impl Iterator<Item = u64> {
-        self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection))
-    }
-
-    /// Returns a blocked send of `connection` that is the newest of its producer. Cancelling in this order leaves no gap
-    /// among the sends that are admitted in the meantime.
-    pub(crate) fn last_send_from(&self, connection: ConnectionKey) -> Option<u64> {
-        let waits_for_store = self.for_store.for_connection(connection).next_back();
-        waits_for_store.or_else(|| self.for_memory.for_connection(connection).next_back())
+        self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection)).collect()
     }
 
     /// Returns the arrival number of the oldest blocked send to a temporary destination.

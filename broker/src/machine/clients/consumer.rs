@@ -23,17 +23,14 @@ use corriere_store::StoredId;
 
 use super::credit::ExplicitCredit;
 use super::dispatch_marks::DispatchMarks;
-use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::destinations::Destinations;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
 use crate::machine::sequence_map::SequenceMap;
+use crate::machine::unsettled::Tally;
 use crate::machine::usage::UsageToken;
 use crate::status::ConsumerStatus;
-
-/// The most deliveries that one search skips. Skipping them costs about as much as settling one.
-const MAX_SKIPPED: usize = 64;
 
 /// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.
 #[derive(Debug)]
@@ -83,8 +80,8 @@ pub(crate) struct Consumer {
     written_through: u64,
     /// The last delivery whose body may be paged out.
     released_through: u64,
-    /// The delivery that `released_through` must reach, which can take several steps.
-    releasable_through: u64,
+    /// Counts `unacked` towards the limit of the connection, if it has one.
+    pub(super) tally: Option<Tally>,
     /// Whether a message has been dispatched since the broker last released the bodies of all consumers.
     pub(super) has_new_bodies: bool,
     /// The quota charge of a remote consumer, and the size in bytes on which it is based.
@@ -110,13 +107,6 @@ pub(crate) struct Unacked {
     /// Whether the client reported this particular message as delivered to the application. Unlike a
     /// cumulative report, this does not imply that earlier messages were delivered.
     is_delivered: bool,
-}
-
-/// How far a delivery has got.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Progress {
-    Written,
-    Delivered,
 }
 
 #[derive(Debug)]
@@ -171,7 +161,7 @@ impl Consumer {
             last_size: 1,
             written_through: 0,
             released_through: 0,
-            releasable_through: 0,
+            tally: None,
             has_new_bodies: false,
             charge,
         }
@@ -241,24 +231,6 @@ impl Consumer {
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueKey> {
         self.sources.keys().copied()
-    }
-
-    /// Returns the first of the consumer's queues whose key is at least `first`.
-    pub(crate) fn next_queue(&self, first: QueueKey) -> Option<QueueKey> {
-        self.sources.range(first..).next().map(|(key, _)| *key)
-    }
-
-    pub(crate) fn queue_count(&self) -> usize {
-        self.sources.len()
-    }
-
-    /// Forgets one of the queues of a finished consumer. The caller must take the consumer out of that queue.
-    pub(crate) fn pop_queue(&mut self) -> Option<QueueKey> {
-        let (key, _) = self.sources.pop_first()?;
-        if let Some(waiting) = &mut self.waiting {
-            waiting.remove(&key);
-        }
-        Some(key)
     }
 
     /// Returns whether the consumer is closed and has no unsettled deliveries or reserved messages.
@@ -509,6 +481,9 @@ impl Consumer {
         };
         self.last_number += 1;
         self.unacked.insert(self.last_number, unacked);
+        if let Some(tally) = &mut self.tally {
+            tally.add(1);
+        }
         self.is_reported_slow = false;
         self.update_credit(ExplicitCredit::consume);
         let attempt = entry.failed_deliveries().saturating_add(1);
@@ -529,29 +504,6 @@ impl Consumer {
     /// counters equal, this method increments the epoch even if there is nothing to redeliver.
     pub(crate) fn begin_redelivery(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
-    }
-
-    fn marked_through(&self, progress: Progress) -> u64 {
-        match progress {
-            Progress::Written => self.written_through,
-            Progress::Delivered => self.delivered_through,
-        }
-    }
-
-    /// Returns an upper bound of the deliveries that recording `progress` up to `number` would visit.
-    pub(crate) fn unmarked(&self, progress: Progress, number: u64) -> u64 {
-        number.min(self.last_number).saturating_sub(self.marked_through(progress)).min(self.unacked_count())
-    }
-
-    /// Records `progress` for at most `limit` more deliveries up to `number`. Returns whether it has reached `number`.
-    pub(crate) fn mark_some(&mut self, progress: Progress, number: u64, limit: u64) -> bool {
-        let excess = self.unacked.iter_from(self.marked_through(progress) + 1).nth(limit as usize);
-        let last = excess.map_or(number, |(excess, _)| number.min(excess - 1));
-        match progress {
-            Progress::Written => self.mark_written(last),
-            Progress::Delivered => self.mark_delivered_through(last),
-        }
-        last == number
     }
 
     /// Records that the application has received all deliveries up to and including sequence number `number`.
@@ -575,27 +527,14 @@ impl Consumer {
         self.written_through = self.written_through.max(number);
     }
 
-    /// Calls `release` for each unsettled delivery up to `number` that no earlier call has covered. Returns `false`
-    /// if the budget is spent first. The next call then continues, whatever its `number`.
-    pub(crate) fn release_bodies(
-        &mut self,
-        number: u64,
-        budget: &mut WorkBudget,
-        mut release: impl FnMut(EntryKey),
-    ) -> bool {
-        let last = self.releasable_through.max(number.min(self.last_number));
-        self.releasable_through = last;
-        for (released, unacked) in
+    /// Calls `release` for each unsettled delivery up to `last` that no earlier call has covered.
+    pub(crate) fn release_bodies(&mut self, last: u64, mut release: impl FnMut(EntryKey)) {
+        for (number, unacked) in
             self.unacked.iter_from(self.released_through + 1).take_while(|(it, _)| *it <= last)
         {
-            if budget.affordable_marks(MESSAGE_COST) == 0 {
-                return false;
-            }
-            budget.charge_marking(MESSAGE_COST);
-            self.released_through = released;
+            self.released_through = number;
             release(unacked.at);
         }
-        true
     }
 
     /// Records that the application has received the deliveries numbered `first..=last`. Earlier deliveries
@@ -629,6 +568,11 @@ impl Consumer {
         !self.unacked.is_empty()
     }
 
+    /// Returns whether the consumer's connection has reached its limit of unsettled deliveries.
+    pub(crate) fn is_connection_full(&self) -> bool {
+        self.tally.as_ref().is_some_and(Tally::is_full)
+    }
+
     pub(crate) fn unacked_count(&self) -> u64 {
         self.unacked.len() as u64
     }
@@ -644,39 +588,24 @@ impl Consumer {
     }
 
     /// Finds the first unsettled delivery in `first..=last`. Skips deliveries that have been acknowledged in a
-    /// transaction. Returns the same as [`Self::search`].
-    pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, Option<EntryKey>)> {
+    /// transaction.
+    pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
         self.search(first, last, |unacked| unacked.transaction.is_none())
     }
 
-    /// Finds the first delivery after `after`, up to and including `last`, that is still in the client's prefetch
-    /// buffer. Returns the same as [`Self::search`].
-    pub(crate) fn next_prefetched(&self, after: u64, last: u64) -> Option<(u64, Option<EntryKey>)> {
+    /// Finds the first delivery after `after` that is still in the client's prefetch buffer.
+    pub(crate) fn next_prefetched(&self, after: u64) -> Option<(u64, EntryKey)> {
         let first = self.delivered_through.max(after) + 1;
-        self.search(first, last, |unacked| unacked.transaction.is_none() && !unacked.is_delivered)
+        self.search(first, u64::MAX, |unacked| unacked.transaction.is_none() && !unacked.is_delivered)
     }
 
-    /// Returns the number and queue entry of the first wanted delivery in `first..=last`. If [`MAX_SKIPPED`] unwanted
-    /// ones come first, returns only the number of the last of them, after which the caller continues.
-    fn search(
-        &self,
-        first: u64,
-        last: u64,
-        is_wanted: impl Fn(&Unacked) -> bool,
-    ) -> Option<(u64, Option<EntryKey>)> {
+    /// Returns the number and queue entry of the first wanted delivery in `first..=last`.
+    fn search(&self, first: u64, last: u64, is_wanted: impl Fn(&Unacked) -> bool) -> Option<(u64, EntryKey)> {
         if first > last {
             return None;
         }
-        let range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
-        for (index, (number, unacked)) in range.enumerate() {
-            if is_wanted(unacked) {
-                return Some((number, Some(unacked.at)));
-            }
-            if index + 1 == MAX_SKIPPED {
-                return Some((number, None));
-            }
-        }
-        None
+        let mut range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
+        range.find(|(_, unacked)| is_wanted(unacked)).map(|(number, unacked)| (number, unacked.at))
     }
 
     /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had
@@ -686,6 +615,9 @@ impl Consumer {
         let was_delivered = number <= self.delivered_through || unacked.is_delivered;
         self.delivered_unacked -= u64::from(was_delivered);
         self.buffered_bytes -= unacked.buffered_bytes;
+        if let Some(tally) = &mut self.tally {
+            tally.remove(1);
+        }
         was_delivered
     }
 

@@ -16,14 +16,14 @@ use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timesta
 use hashlink::LinkedHashMap;
 
 pub(crate) use browser::{BrowseStep, Browser};
-pub(crate) use consumer::{Consumer, Progress, Unacked};
+pub(crate) use consumer::{Consumer, Unacked};
 use corriere_store::SubscriptionName;
 
 use super::errors::{Expected, already_exists, not_found};
 use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
-use super::unsettled::{UncommittedCount, UncommittedShare, max_unsettled};
+use super::unsettled::{Tally, Unsettled};
 use crate::status::ConnectionStatus;
 use credit::ExplicitCredit;
 
@@ -59,8 +59,7 @@ struct Connection {
     peer: Option<Box<RemotePeer>>,
     connected_at: Timestamp,
     deliveries: Vec<Dispatch>,
-    /// `None` until a user begins a transaction.
-    uncommitted: Option<UncommittedCount>,
+    unsettled: Unsettled,
 }
 
 #[derive(Debug, Default)]
@@ -97,7 +96,7 @@ impl Clients {
             peer,
             connected_at,
             deliveries: Vec::new(),
-            uncommitted: None,
+            unsettled: Unsettled::default(),
         });
     }
 
@@ -142,10 +141,16 @@ impl Clients {
         self.account(key).map(|account| account.charge(resource, weight(bytes))).transpose()
     }
 
-    /// Returns the share for a new transaction of a connection, or `None` if its transactions have no limit.
-    pub(crate) fn uncommitted_share(&mut self, key: ConnectionKey) -> Option<UncommittedShare> {
-        let limit = max_unsettled(self.account(key)?)?;
-        Some(self.connections.get_mut(&key)?.uncommitted.get_or_insert_default().share(limit))
+    /// Returns the tally for a new transaction, or `None` if the connection has no user and therefore no limit.
+    pub(crate) fn transaction_tally(&self, key: ConnectionKey) -> Option<Tally> {
+        let account = self.account(key).filter(|it| it.user().is_some())?;
+        Some(self.connections.get(&key)?.unsettled.for_transaction(account))
+    }
+
+    /// Like [`Self::transaction_tally`], for a consumer.
+    pub(crate) fn consumer_tally(&self, key: ConnectionKey) -> Option<Tally> {
+        let account = self.account(key).filter(|it| it.user().is_some())?;
+        Some(self.connections.get(&key)?.unsettled.for_consumer(account))
     }
 
     pub(crate) fn connection_count(&self) -> usize {
@@ -226,33 +231,6 @@ impl Clients {
         (connection == key).then_some(id)
     }
 
-    pub(crate) fn sessions_of(&self, key: ConnectionKey) -> impl Iterator<Item = SessionId> {
-        self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX))).map(|((_, id), _)| *id)
-    }
-
-    /// Returns the number of a session's producers, consumers and browsers.
-    pub(crate) fn session_size(&self, key: ConnectionKey, id: SessionId) -> usize {
-        self.sessions.get(&(key, id)).map_or(0, |session| session.producers.len() + session.consumers.len())
-    }
-
-    /// Returns the number of queues of each of a session's consumers, added up.
-    pub(crate) fn session_queues(&self, key: ConnectionKey, id: SessionId) -> usize {
-        let ids = self.sessions.get(&(key, id)).into_iter().flat_map(|session| &session.consumers);
-        ids.filter_map(|id| self.consumer((key, *id))).map(Consumer::queue_count).sum()
-    }
-
-    /// Removes one of a session's producers.
-    pub(crate) fn pop_producer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ProducerKey> {
-        let (producer, _) = self.sessions.get_mut(&(key, id))?.producers.pop()?;
-        self.producers.remove(&(key, producer));
-        Some((key, producer))
-    }
-
-    /// Takes a consumer or browser out of a session. The caller must close it.
-    pub(crate) fn pop_consumer(&mut self, key: ConnectionKey, id: SessionId) -> Option<ConsumerKey> {
-        Some((key, self.sessions.get_mut(&(key, id))?.consumers.pop_first()?))
-    }
-
     pub(crate) fn producers_of(&self, key: ConnectionKey, id: SessionId) -> impl Iterator<Item = ProducerId> {
         self.sessions.get(&(key, id)).into_iter().flat_map(|session| session.producers.keys().copied())
     }
@@ -304,8 +282,9 @@ impl Clients {
         Ok(())
     }
 
-    pub(crate) fn add_consumer(&mut self, consumer: Consumer) -> Result<(), ProviderError> {
+    pub(crate) fn add_consumer(&mut self, mut consumer: Consumer) -> Result<(), ProviderError> {
         let key = consumer.key();
+        consumer.tally = self.consumer_tally(key.0);
         self.session(key.0, consumer.session)?.consumers.insert(key.1);
         self.consumers.insert(key, consumer);
         Ok(())

@@ -3,7 +3,6 @@
 mod bindings;
 mod durable;
 mod publications;
-mod reaper;
 mod registry;
 mod renames;
 mod retained;
@@ -14,7 +13,6 @@ mod topic;
 
 pub(crate) use durable::DurableSubscriptions;
 pub(crate) use publications::{Publication, Publications};
-pub(crate) use reaper::Reaper;
-pub(crate) use registry::{Destinations, QueueSearch};
+pub(crate) use registry::Destinations;
 pub(crate) use renames::Swap;
 pub(crate) use retained::{Replay, ReplayBatch, RetainedMessages};

@@ -17,7 +17,7 @@ use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::machine::budget::{ATTACH_COST, COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, NAME_COST, WorkBudget};
+use crate::machine::budget::{COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, WorkBudget};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
@@ -25,14 +25,6 @@ use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
 use crate::status::stats::DestinationStats;
-
-/// Where the search for the queues of a wildcard consumer continues. The default is the beginning.
-#[derive(Debug, Default)]
-pub(crate) struct QueueSearch {
-    /// The index of a member of the consumer's destination.
-    member: usize,
-    name: Arc<str>,
-}
 
 /// All queues and topics.
 ///
@@ -192,66 +184,30 @@ impl Destinations {
     }
 
     /// Returns the existing queues that a wildcard or composite destination includes.
-    pub(super) fn matching_queues(&self, pattern: &Destination) -> BTreeSet<QueueKey> {
+    pub(crate) fn matching_queues(&self, pattern: &Destination) -> BTreeSet<QueueKey> {
         let mut keys = BTreeSet::new();
         for member in pattern.members().filter(|member| !member.is_topic() && !is_internal(member)) {
             if member.is_physical() {
                 keys.extend(self.find_queue(&member).map(Queue::key));
                 continue;
             }
-            keys.extend(self.candidates(&member, "").filter_map(|(_, key)| key));
-        }
-        keys
-    }
-
-    /// Like [`Self::matching_queues`], but begins at `start`, and charges `budget` for attaching a consumer to the
-    /// queues. If it runs out, also returns where to continue.
-    pub(crate) fn search_queues(
-        &self,
-        pattern: &Destination,
-        start: &QueueSearch,
-        budget: &mut WorkBudget,
-    ) -> (BTreeSet<QueueKey>, Option<QueueSearch>) {
-        let mut keys = BTreeSet::new();
-        for (index, member) in pattern.members().enumerate().skip(start.member) {
-            if member.is_physical() {
-                keys.extend(self.find_queue(&member).map(Queue::key));
-                continue;
-            }
-            let first = if index == start.member { &*start.name } else { "" };
-            for (name, key) in self.candidates(&member, first) {
-                if budget.is_spent_for_settlement() {
-                    return (keys, Some(QueueSearch { member: index, name: Arc::clone(name) }));
-                }
-                budget.charge_settlement(NAME_COST);
-                if let Some(key) = key {
-                    budget.charge_settlement(ATTACH_COST);
+            for name in self.candidates(&member) {
+                if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
+                    && self.queue(key).is_some_and(|queue| member.includes(queue.destination()))
+                {
                     keys.insert(key);
                 }
             }
         }
-        (keys, None)
+        keys
     }
 
-    /// Returns the queue names from `first` on that share the prefix of `wildcard`, each with its queue if it matches.
-    fn candidates<'a>(
-        &'a self,
-        wildcard: &'a Destination,
-        first: &'a str,
-    ) -> impl Iterator<Item = (&'a Arc<str>, Option<QueueKey>)> {
+    /// Returns the queue names that share the prefix of `wildcard`.
+    pub(crate) fn candidates<'a>(&'a self, wildcard: &'a Destination) -> impl Iterator<Item = &'a Arc<str>> {
         // `a.>` also matches `a`, so the prefix does not include the dot.
         let prefix = wildcard.name().split(['*', '>']).next().unwrap_or_default().trim_end_matches('.');
-        let bounds = (Bound::Included(std::cmp::max(prefix, first)), Bound::Unbounded);
-        let names = self.sorted_queue_names.range::<str, _>(bounds);
-        names.take_while(move |name| name.starts_with(prefix)).map(move |name| {
-            if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
-                && self.queue(key).is_some_and(|queue| wildcard.includes(queue.destination()))
-            {
-                (name, Some(key))
-            } else {
-                (name, None)
-            }
-        })
+        let names = self.sorted_queue_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        names.take_while(move |name| name.starts_with(prefix))
     }
 
     /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or composite. Returns
@@ -326,10 +282,6 @@ impl Destinations {
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {
         let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
         self.topics.get_mut(&topic).map(Box::as_mut)
-    }
-
-    pub(crate) fn temporaries_of(&self, owner: ConnectionKey) -> impl Iterator<Item = &Destination> {
-        self.temporaries.owned_by(owner)
     }
 
     pub(crate) fn create_temporary(

@@ -1,6 +1,8 @@
 //! Tracks which connection owns each temporary destination, and sends notifications when a temporary
 //! destination is created or deleted.
 
+use std::collections::VecDeque;
+
 use corriere_core::Destination;
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{Event, ProviderError};
@@ -13,6 +15,8 @@ pub(crate) struct Temporaries {
     by_name: LookupMap<Destination, (ConnectionKey, Target)>,
     by_owner: LookupMap<ConnectionKey, LookupSet<Destination>>,
     watchers: LookupSet<ConnectionKey>,
+    /// The deleted destinations that the watchers have not been told about.
+    unannounced: VecDeque<Destination>,
 }
 
 impl Temporaries {
@@ -28,10 +32,6 @@ impl Temporaries {
         missing.map_or(Ok(()), |destination| Err(missing_temporary(destination)))
     }
 
-    pub(super) fn owned_by(&self, owner: ConnectionKey) -> impl Iterator<Item = &Destination> {
-        self.by_owner.get(&owner).into_iter().flat_map(|owned| owned.iter())
-    }
-
     pub(super) fn insert(&mut self, destination: &Destination, owner: ConnectionKey, target: Target) {
         self.by_name.insert(destination.clone(), (owner, target));
         self.by_owner.entry(owner).or_default().insert(destination.clone());
@@ -42,7 +42,13 @@ impl Temporaries {
         if let Some(owned) = self.by_owner.get_mut(&owner) {
             owned.remove(destination);
         }
+        self.unannounced.push_back(destination.clone());
         Some(target)
+    }
+
+    /// Takes the next deleted destination for [`Self::notify`].
+    pub(crate) fn pop_unannounced(&mut self) -> Option<Destination> {
+        self.unannounced.pop_front()
     }
 
     /// Subscribes the connection `watcher` to notifications about temporary destinations. Returns an initial

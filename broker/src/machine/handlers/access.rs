@@ -1,18 +1,15 @@
 //! Ends or suspends the work that a client began with a permission that it has since lost.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{AccessCheck, Cause, Event};
 use corriere_core::{Destination, Message};
 
 use crate::internal::public_name;
-use crate::machine::budget::{ADMISSION_COST, CLOSE_COST, SETTLE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey};
 use crate::machine::queue::EntryState;
 use crate::machine::scheduler::job;
-use crate::machine::settlements::{Reauthorization, Task};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::schedule_guard::ScheduleGuard;
@@ -23,31 +20,17 @@ pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Machine {
     /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access` does not permit.
-    pub(super) fn reauthorize(&mut self, connection: ConnectionKey, access: Arc<dyn AccessCheck>) {
-        let sends: Vec<_> = self.admission.sends_from(connection).collect();
-        let consumers: Vec<_> = self.clients.consumer_keys(connection).collect();
-        let work = Reauthorization { access, sends: sends.into_iter(), consumers: consumers.into_iter() };
-        self.start_task(connection, Task::Reauthorize(Box::new(work)));
-    }
-
-    /// Returns `false` if the budget is spent before everything is checked.
-    pub(super) fn continue_reauthorizing(&mut self, rest: &mut Reauthorization) -> bool {
-        while !self.context.budget().is_spent_for_settlement() {
-            if let Some(number) = rest.sends.next() {
-                self.context.budget().charge_settlement(ADMISSION_COST);
-                if let Some(blocked) = self.admission.blocked(number)
-                    && let Err(error) = rest.access.check_write(&public_name(&blocked.demand.destination))
-                {
-                    self.reject_blocked_send(number, &error);
-                }
-            } else if let Some(key) = rest.consumers.next() {
-                self.context.budget().charge_settlement(SETTLE_COST);
-                self.end_if_denied(key, &*rest.access);
-            } else {
-                return true;
+    pub(super) fn reauthorize(&mut self, connection: ConnectionKey, access: &dyn AccessCheck) {
+        for number in self.admission.blocked_from(connection) {
+            if let Some(blocked) = self.admission.blocked(number)
+                && let Err(error) = access.check_write(&public_name(&blocked.demand.destination))
+            {
+                self.reject_blocked_send(number, &error);
             }
         }
-        false
+        for key in self.clients.consumer_keys(connection).collect::<Vec<_>>() {
+            self.end_if_denied(key, access);
+        }
     }
 
     /// Ends an open consumer or browser unless `access` permits reading its destination.
@@ -69,7 +52,6 @@ impl Machine {
             None => access.check_read(destination),
         };
         let Err(error) = checked else { return };
-        self.context.budget().charge_settlement(CLOSE_COST);
         let event = Event::SubscriptionEnded { subscription: key.1, error };
         self.context.effects().notifications.push((key.0, event));
         if !self.clients.close_browser(key) {

@@ -89,8 +89,8 @@ impl Machine {
     }
 
     fn close_by_operator(&mut self, request: RequestId, connection: ConnectionKey) {
-        if self.evict_connection(connection, &Cause::failure("an operator closed the consumer's connection"))
-        {
+        let cause = Cause::failure("an operator closed the consumer's connection");
+        if self.evict_connection(connection, &cause, ProviderError::ConnectionLost) {
             self.transfers.count(request, |counts| counts.done += 1);
         }
     }

@@ -10,9 +10,11 @@ use corriere_store::EnqueueReason;
 
 use crate::internal::{is_internal, public_name};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
+use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, QueueKey};
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
 use crate::status::ConnectionStatus;
@@ -66,7 +68,7 @@ impl Machine {
             return;
         };
         // The new subscriber must not receive earlier changes in addition to their result.
-        self.flush_advisories();
+        while self.announce_next() {}
         self.advisories.subscribe(key, Subscriber { topics, selector: subscribe.selector.clone(), queue });
         let mut existing: Vec<_> =
             self.connections().into_iter().filter_map(|it| connection_notice(it, true)).collect();
@@ -136,8 +138,32 @@ impl Machine {
         }
     }
 
-    /// Enqueues the pending advisories. Returns whether there were any.
-    pub(super) fn flush_advisories(&mut self) -> bool {
+    /// Announces events until the budget is spent, because one close can cause thousands for each of many recipients.
+    /// Returns whether there were any.
+    pub(super) fn announce(&mut self) -> bool {
+        if self.context.budget().is_spent() && self.tasks.contains(Task::Announce) {
+            return false;
+        }
+        let mut has_announced = false;
+        while self.announce_next() {
+            has_announced = true;
+            if self.context.budget().is_spent() {
+                self.tasks.push(Task::Announce);
+                break;
+            }
+        }
+        has_announced
+    }
+
+    /// Reports one deleted temporary destination or enqueues one advisory. Returns `false` if none is pending.
+    fn announce_next(&mut self) -> bool {
+        if let Some(deleted) = self.destinations.temporaries().pop_unannounced() {
+            for notification in self.destinations.temporaries().notify(&deleted) {
+                self.context.budget().charge(MESSAGE_COST);
+                self.context.effects().notifications.push(notification);
+            }
+            return true;
+        }
         while let Some((destination, exists)) = self.destinations.pop_change() {
             self.advisories.publish(|| {
                 if is_internal(&destination) {
@@ -146,12 +172,10 @@ impl Machine {
                 Notice::destination(&destination, exists)
             });
         }
-        let mut has_published = false;
-        while let Some(notice) = self.advisories.pop_pending() {
-            self.enqueue_notice(&notice, None);
-            has_published = true;
-        }
-        has_published
+        let Some(notice) = self.advisories.pop_pending() else { return false };
+        self.enqueue_notice(&notice, None);
+        self.context.budget().charge(COPY_COST * self.advisories.subscriber_count() as u64);
+        true
     }
 
     fn enqueue_notice(&mut self, notice: &Notice, only: Option<ConsumerKey>) {

@@ -12,7 +12,7 @@ use crate::machine::ids::ConsumerKey;
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::SCAN_BUDGET;
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 
 impl Machine {
     pub(super) fn open_browser(
@@ -50,7 +50,7 @@ impl Machine {
             && let Some(queue) = browser.queue()
         {
             if self.context.budget().is_spent() {
-                return self.timers.postpone(Timer::ResumeConsumer(key));
+                return self.tasks.push(Task::Serve(key));
             }
             let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget(), now)
             else {
@@ -63,7 +63,7 @@ impl Machine {
                         self.pager.load_for_browser(id, at, key);
                     }
                 }
-                BrowseStep::Skip if skips == 0 => return self.timers.postpone(Timer::ResumeConsumer(key)),
+                BrowseStep::Skip if skips == 0 => return self.tasks.push(Task::Serve(key)),
                 BrowseStep::Skip => skips -= 1,
                 BrowseStep::Scan(at) => return self.scan_page(at, Some(ScanWaiter::Browser(key))),
                 BrowseStep::End => self.context.effects().browse_ends.push(key),

@@ -4,7 +4,7 @@
 
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::provider::{ProviderError, Subscribe};
-use corriere_core::{Message, MessageError};
+use corriere_core::{Destination, Message, MessageError};
 
 use crate::machine::advisories::subscribed_topics;
 use crate::machine::budget::MAX_ATOMIC_COST;
@@ -18,6 +18,9 @@ const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
 const SIMPLE_SELECTOR_COST: u64 = 10_000;
 /// The most that one user's durable selectors may cost for a message with the largest headers. It is about 30 scans.
 const MAX_USER_SELECTOR_COST: u64 = MAX_ATOMIC_COST / 2;
+
+/// The most queue names that the wildcards of one composite consumer may be compared with.
+const MAX_SEARCHED_NAMES: usize = 1_000_000;
 
 impl Machine {
     pub(super) fn check_send_cost(&self, message: &Message) -> Result<(), ProviderError> {
@@ -51,6 +54,25 @@ impl Machine {
             )
         };
         Err(invalid_destination(to, reason))
+    }
+
+    /// Checks the cost of finding a new consumer's queues. A single wildcard visits each queue once, and always passes.
+    pub(super) fn check_search_cost(&self, pattern: &Destination) -> Result<(), ProviderError> {
+        if !pattern.is_composite() || pattern.is_topic() {
+            return Ok(());
+        }
+        let mut names = 0;
+        for wildcard in pattern.members().filter(Destination::is_wildcard) {
+            names += self.destinations.candidates(&wildcard).count();
+            if names > MAX_SEARCHED_NAMES {
+                let reason = format!(
+                    "its wildcards would be compared with more than {MAX_SEARCHED_NAMES} queue names; use fewer \
+                     wildcards or longer prefixes"
+                );
+                return Err(invalid_destination(pattern, reason));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a new durable subscription keeps its user's selectors affordable for the largest headers.

@@ -9,14 +9,14 @@ use corriere_core::provider::{Cause, Confirmation, ProviderError};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 use corriere_store::{EnqueueReason, RemoveReason};
 
-use crate::machine::budget::{COPY_COST, MESSAGE_COST, TIMER_COST};
+use crate::machine::budget::{COPY_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, Position, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 
 impl Machine {
@@ -106,7 +106,6 @@ impl Machine {
             self.delete(at, reason);
             None
         };
-        self.context.budget().charge_settlement(COPY_COST + message.header_size() as u64);
         let message = Arc::new(message);
         if failure.is_some() {
             self.context.effects().dead_letters.push(Arc::clone(&message));
@@ -197,7 +196,7 @@ impl Machine {
             }
         }
         if self.transfers.is_retrying() {
-            self.timers.postpone(Timer::ResumeDeadLetters);
+            self.tasks.push(Task::RetryDeadLetters);
         }
     }
 
@@ -269,27 +268,13 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.forget_store_sequence();
         self.context.schedule_queue(queue);
-        self.transfers.restored.insert(key, Position::MIN);
-        self.resume_restored(key);
-    }
-
-    /// Continues [`Self::resume_queue`] until the step's budget is spent.
-    pub(super) fn resume_restored(&mut self, key: QueueKey) {
-        let Some(mut from) = self.transfers.restored.remove(&key) else { return };
+        let mut from = Position::MIN;
         while let Some((position, entry)) =
             self.destinations.backlog(key).and_then(|it| it.next_resident(from))
         {
-            if self.context.budget().is_spent() {
-                self.transfers.restored.insert(key, position);
-                return self.timers.postpone(Timer::ResumeRestored(key));
-            }
             from = position.successor();
             let is_expired = entry.message().is_expired(self.context.wall());
-            let header_size = entry.body().map_or(0, |it| it.header_size());
-            self.context.budget().charge(MESSAGE_COST);
-            if self.resume_dead_letter(key.at(position)) {
-                self.context.budget().charge(TIMER_COST + COPY_COST + header_size as u64);
-            } else if is_expired {
+            if !self.resume_dead_letter(key.at(position)) && is_expired {
                 self.on_expiry(key.at(position));
             }
         }

@@ -8,12 +8,12 @@
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
-use crate::machine::budget::{ATTACH_COST, MESSAGE_COST};
+use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 
 impl Machine {
     /// Admits blocked sends, dispatches messages and pages out idle messages, until no work remains.
@@ -35,15 +35,19 @@ impl Machine {
                 continue;
             }
             if let Some(key) = self.context.pop_due_queue() {
-                // A queue must not drop messages that its consumers have credit for.
-                if self.dispatch_ready(key) {
-                    self.trim(key);
-                }
+                self.dispatch_queue(key);
             } else if let Some(key) = self.context.pop_due_turn() {
                 self.give_turn(key);
-            } else if !self.page_out_excess() && !self.apply_full_policies() && !self.flush_advisories() {
+            } else if !self.page_out_excess() && !self.apply_full_policies() && !self.announce() {
                 return;
             }
+        }
+    }
+
+    pub(super) fn dispatch_queue(&mut self, key: QueueKey) {
+        // A queue must not drop messages that its consumers have credit for.
+        if self.dispatch_ready(key) {
+            self.trim(key);
         }
     }
 
@@ -75,21 +79,23 @@ impl Machine {
     /// this queue leaves some of the consumer's credit unused.
     fn give_turn(&mut self, key: ConsumerKey) {
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
-        if self.context.budget().is_spent() && consumer.can_serve_waiting() {
-            return self.timers.postpone(Timer::ResumeConsumer(key));
-        }
         if let Some(queue) = consumer.serve_waiting(&mut self.destinations) {
-            self.context.budget().charge(ATTACH_COST);
+            self.context.budget().charge(COPY_COST);
             self.context.schedule_queue(queue);
         }
-        if consumer.can_serve_waiting() {
+        if !consumer.can_serve_waiting() {
+            return;
+        }
+        if self.context.budget().is_spent() {
+            self.tasks.push(Task::Serve(key));
+        } else {
             self.context.schedule_turn(key);
         }
     }
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
     /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
-    /// ran out first, or if a settlement has paused the queue.
+    /// ran out first.
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
         queue.dispatcher_mut().clear_scheduled();
@@ -104,9 +110,8 @@ impl Machine {
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
             return true;
         }
-        let is_paused = self.check_paused(queue_key);
         let mut is_complete = true;
-        while !is_paused && let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
+        while let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
             if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
                 is_complete = false;
                 break;
@@ -135,11 +140,14 @@ impl Machine {
                 break;
             };
             consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
+            if consumer.is_connection_full() {
+                self.tasks.push(Task::Evict(key.0));
+            }
             self.clients.push_consumer_delivery(key, dispatch);
         }
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
         if queue.dispatcher_mut().end_pass() || !is_complete {
-            self.timers.postpone(Timer::ResumeDispatch(queue_key));
+            self.tasks.push(Task::Dispatch(queue_key));
         }
         // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out newer matches.
         let unwanted = queue.dispatcher_mut().take_unwanted();
@@ -152,7 +160,7 @@ impl Machine {
         }
         self.read_ahead(queue_key);
         self.report_slow_consumers(queue_key);
-        is_complete && !is_paused
+        is_complete
     }
 
     /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed, paged-out
@@ -170,11 +178,8 @@ impl Machine {
             && entry.is_due(self.context.now())
             && !entry.awaits_expiry(self.context.wall())
         {
-            if (has_dispatched && self.context.budget().is_spent())
-                || self.settlements.is_paused(queue.key())
-                || self.settlements.returning().contains(&key)
-            {
-                self.timers.postpone(Timer::ResumeConsumer(key));
+            if has_dispatched && self.context.budget().is_spent() {
+                self.tasks.push(Task::Serve(key));
                 break;
             }
             self.context.budget().charge(MESSAGE_COST);

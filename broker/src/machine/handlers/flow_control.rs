@@ -1,23 +1,25 @@
 //! Producer flow control: blocks sends while memory or the store is full.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 use corriere_core::{Destination, Message};
 
-use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, Target, TransactionKey};
-use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 
 /// How many of the destinations with the highest memory usage are listed in a memory-limit error.
 const REPORTED_DESTINATIONS: usize = 3;
+
+/// The review of blocked sends stops at `1 / REVIEW_DIVISOR` of the budget, because every client's commands restart it
+/// and need the rest for their dispatch.
+const REVIEW_DIVISOR: u64 = 8;
 
 impl Machine {
     /// Returns the resource that a new send must wait for, if any.
@@ -115,15 +117,12 @@ impl Machine {
 
     /// Admits blocked sends in order while the store and memory have space.
     pub(super) fn admit_blocked_sends(&mut self) {
-        if self.timers.is_postponed(Timer::ResumeStoreSpace) {
+        if self.tasks.contains(Task::UnblockFromStore) {
             return;
         }
         loop {
             while let Some(blocked) = self.pop_memory_waiter() {
                 self.admit(blocked);
-            }
-            if self.context.budget().is_spent() && self.admission.next_store_waiter().is_some() {
-                return self.timers.postpone(Timer::ResumeStoreSpace);
             }
             let Some(blocked) = self.admission.pop_store_waiter() else { return };
             self.charge_store_check(&blocked.send.message);
@@ -132,6 +131,9 @@ impl Machine {
             } else {
                 self.wait_for_memory(blocked);
             }
+            if self.context.budget().is_spent() && self.admission.next_store_waiter().is_some() {
+                return self.tasks.push(Task::UnblockFromStore);
+            }
         }
     }
 
@@ -139,8 +141,8 @@ impl Machine {
     /// considered. Records in the `Shortage` why the older ones do not fit.
     fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
         if self.admission.memory_waiters().is_empty()
-            || self.timers.is_postponed(Timer::ResumeAdmission)
-            || self.timers.is_postponed(Timer::ResumeStoreFull)
+            || self.tasks.contains(Task::Admit)
+            || self.tasks.contains(Task::BlockOnStore)
             || !self.admission.shortage().begin_review(self.cache.used())
         {
             return None;
@@ -150,12 +152,12 @@ impl Machine {
             let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else { break };
             let (number, demand) = (blocked.request.number, blocked.demand.clone());
             let claims_memory = matches!(lane, Lane::Destination(..));
-            if self.context.budget().is_spent_for_admission() {
+            if self.context.budget().is_part_spent(REVIEW_DIVISOR) {
                 self.admission.shortage().interrupt_review(self.cache.used());
-                self.timers.postpone(Timer::ResumeAdmission);
+                self.tasks.push(Task::Admit);
                 return None;
             }
-            self.context.budget().charge_admission(ADMISSION_COST);
+            self.context.budget().charge(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
             let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
                 // An older send that is leaving the store's wait queue goes first.
@@ -165,6 +167,8 @@ impl Machine {
                 }
                 return self.admission.remove(number);
             };
+            // One expensive send must not take the budget from the dispatch that would make room for it.
+            self.context.budget().cap_at_part(REVIEW_DIVISOR);
             let shortage = self.admission.shortage();
             if limit == Limit::BrokerMemory {
                 if claims_memory {
@@ -177,15 +181,12 @@ impl Machine {
         }
         // The next review waits for a later step, so that the findings of this one are acted on first.
         if self.admission.shortage().end_review(self.cache.used()) {
-            self.timers.postpone(Timer::ResumeAdmission);
+            self.tasks.push(Task::Admit);
         }
         None
     }
 
     pub(super) fn admit(&mut self, blocked: BlockedSend) {
-        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
-            return;
-        }
         let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
             self.accept_original(blocked.request, blocked.send);
@@ -195,55 +196,12 @@ impl Machine {
         }
     }
 
-    /// Returns the transaction that has given up `blocked`, if [`Self::cancel_sends`] has not reached the send yet.
-    pub(super) fn given_up_by(&self, blocked: &BlockedSend) -> Option<TransactionKey> {
-        let key = blocked.transaction()?;
-        let transaction = self.transactions.get(&key);
-        transaction.is_none_or(|it| !it.blocked_sends().contains(&blocked.request.number)).then_some(key)
-    }
-
-    /// Fails a send that its transaction has given up, without affecting a new transaction with the same id.
-    fn reject_if_given_up(&mut self, blocked: &BlockedSend) -> bool {
-        let Some(key) = self.given_up_by(blocked) else { return false };
-        self.unblock(blocked);
-        self.confirm(
-            blocked.request.id,
-            Err(rolled_back(&key, &"it ended while the send was blocked".into())),
-        );
-        true
-    }
-
-    /// Fails a send whose temporary destination has been deleted, if [`Self::fail_sends_to`] has not reached it yet.
-    fn reject_if_deleted(&mut self, blocked: &BlockedSend) -> bool {
-        let Err(error) = self.destinations.temporaries().check_exists(Some(&blocked.demand.destination))
-        else {
-            return false;
-        };
-        self.confirm(blocked.request.id, Err(error));
-        if let Some(transaction) = self.unblock(blocked) {
-            self.advance_transaction(&transaction);
-        }
-        true
-    }
-
     /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
     /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
     fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
         self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
         let key = blocked.transaction()?;
         self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
-    }
-
-    /// Fails the blocked sends that a transaction has given up. Returns the task that continues if the budget is spent.
-    pub(super) fn cancel_sends(&mut self, mut numbers: BTreeSet<u64>, error: ProviderError) -> Option<Task> {
-        while let Some(number) = numbers.pop_first() {
-            self.context.budget().charge_settlement(ADMISSION_COST);
-            self.cancel_blocked_send(number, error.clone());
-            if !numbers.is_empty() && self.context.budget().is_spent_for_settlement() {
-                return Some(Task::CancelSends { numbers, error: Box::new(error) });
-            }
-        }
-        None
     }
 
     /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's
@@ -264,10 +222,7 @@ impl Machine {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
-        self.context.budget().charge_admission(ADMISSION_COST);
-        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
-            return;
-        }
+        self.context.budget().charge(ADMISSION_COST);
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
     }
@@ -307,7 +262,7 @@ impl Machine {
                 }
             }
             (Resource::Memory, _) => {
-                self.context.budget().charge_admission(VISIT_COST * self.cache.target_count());
+                self.context.budget().charge(VISIT_COST * self.cache.target_count());
                 let holders =
                     self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(|(target, bytes)| {
                         Some(MemoryHolder::new(self.destinations.name(target)?.to_string(), bytes))
@@ -334,7 +289,7 @@ impl Machine {
         {
             let (request, message) = (blocked.request, Arc::clone(&blocked.send.message));
             if self.context.budget().is_spent() {
-                return self.timers.postpone(Timer::ResumeStoreFull);
+                return self.tasks.push(Task::BlockOnStore);
             }
             self.admission.next_to_move = request.number + 1;
             self.charge_store_check(&message);

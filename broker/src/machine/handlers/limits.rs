@@ -27,7 +27,7 @@ use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
 use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
 
@@ -43,7 +43,7 @@ impl Machine {
     /// memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let parts = self.split_demand(demand);
-        self.context.budget().charge_admission(ADMISSION_COST * parts.len() as u64);
+        self.context.budget().charge(ADMISSION_COST * parts.len() as u64);
         let deciding = parts.into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
             let strictness = match self.destinations.limits(&part.destination, Some(target)).full_policy {
@@ -70,7 +70,7 @@ impl Machine {
         for member in to.members() {
             // A queue that does not select the message must neither block it nor drop others for it.
             let routes = self.destinations.routes(&member, Some(&demand.message));
-            self.context.budget().charge_admission(routes.cost);
+            self.context.budget().charge(routes.cost);
             for (destination, _) in routes.recipients {
                 let (message, user) = (Arc::clone(&demand.message), demand.user.clone());
                 parts.push(Demand { destination, message, user, ..*demand });
@@ -126,7 +126,7 @@ impl Machine {
             has_idle_consumer |= self.has_idle_consumer(target);
             cost += VISIT_COST * self.destinations.queue_count(target);
         }
-        self.context.budget().charge_admission(cost);
+        self.context.budget().charge(cost);
         let is_awaited = demand.is_from_handler || (held == 0 && has_idle_consumer);
         let needed = self.store_shares.used(demand.user.as_deref()) + bytes;
         if is_awaited && needed <= overdraft_ceiling(share, held) {
@@ -236,8 +236,7 @@ impl Machine {
         let target = self.destinations.find(&demand.destination);
         let allowed = |limit| allowance(limit, demand, policy);
         // Topic messages can leave memory once a later step has chosen their subscribers.
-        let is_binding =
-            self.transactions.is_binding_paused(&key) && self.timers.is_postponed(Timer::ResumeBinding);
+        let is_binding = self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
         let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
         let is_filled = match limit {
             Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
@@ -268,10 +267,6 @@ impl Machine {
         while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
             // While a review is interrupted, its findings outlive the sends that are cancelled.
             let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
-            // Nothing may be dropped for a send that will not be admitted.
-            if self.given_up_by(blocked).is_some() {
-                continue;
-            }
             // Sends that return from the store's wait queue can be older, and must not be overtaken.
             if self.admission.follows_waiter(&blocked.request) {
                 self.admission.recheck();
@@ -285,8 +280,7 @@ impl Machine {
             let claim = self.admission.shortage().claim_before(number);
             let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
             if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
-                && (self.timers.is_postponed(Timer::ResumeAdmission)
-                    || self.timers.is_postponed(Timer::ResumeStoreSpace))
+                && (self.tasks.contains(Task::Admit) || self.tasks.contains(Task::UnblockFromStore))
                 && self.reached_limit(&whole, is_memory_claimed) != Some(limit)
             {
                 self.admission.recheck();

@@ -23,7 +23,7 @@ use crate::machine::io::QuarantinedMessage;
 use crate::machine::paging::Load;
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 use crate::policy::FullPolicy;
 
 /// Each queue's read-ahead is limited to `memory_limit / READ_AHEAD_DIVISOR` bytes.
@@ -91,15 +91,12 @@ impl Machine {
             return;
         }
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
-        let is_complete = consumer.release_bodies(number, self.context.budget(), |at| {
+        consumer.release_bodies(number, |at| {
             if let Some(entry) = self.destinations.entry_mut(at) {
                 entry.release_body();
                 self.pager.mark_idle(at);
             }
         });
-        if !is_complete {
-            self.timers.postpone(Timer::ResumeRelease(key));
-        }
     }
 
     /// Allows the bodies of all dispatched messages to be paged out. This is a last resort, because a body
@@ -131,7 +128,7 @@ impl Machine {
     /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none, or if it must wait.
     pub(super) fn bind_next(&mut self, key: &TransactionKey) -> bool {
         if !self.charge_binding(key) {
-            self.transactions.pause_binding(key);
+            self.transactions.defer_binding(key);
             return false;
         }
         self.transactions.bind_next(key, &self.destinations, &self.retained, &mut self.cache)
@@ -142,9 +139,11 @@ impl Machine {
     fn charge_binding(&mut self, key: &TransactionKey) -> bool {
         let next = self.transactions.get(key).and_then(|it| it.sends().next_unbound());
         let Some(RoutedMessage { target: Target::Topic(topic), message, .. }) = next else { return true };
+        // The review of blocked sends runs first and may spend the budget, so each turn of the task binds one send anyway.
+        let has_had_turn = self.context.budget().is_spent() && self.tasks.contains(Task::Bind);
         // A bound message goes straight to its subscribers, so it would overtake the unfinished publications.
-        if self.context.budget().is_spent() || self.publications.is_pending(*topic) {
-            self.timers.postpone(Timer::ResumeBinding);
+        if has_had_turn || self.publications.is_pending(*topic) {
+            self.tasks.push(Task::Bind);
             return false;
         }
         let cost =
@@ -153,6 +152,9 @@ impl Machine {
             return false;
         }
         self.context.budget().charge(cost);
+        if self.context.budget().is_spent() {
+            self.tasks.push(Task::Bind);
+        }
         true
     }
 

@@ -10,7 +10,7 @@ use crate::machine::destinations::Publication;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 
 impl Machine {
     /// Enqueues `routed`, which has no copies or forwards, on the matching non-durable subscriptions of `topic`.
@@ -48,13 +48,13 @@ impl Machine {
     pub(super) fn resume_publications(&mut self, topic: TopicKey) {
         while self.publications.is_pending(topic) {
             if self.context.budget().is_spent() {
-                return self.timers.postpone(Timer::ResumePublish(topic));
+                return self.tasks.push(Task::Publish(topic));
             }
             let Some(publication) = self.publications.pop_front(topic).expected() else { return };
-            self.context.budget().charge(MESSAGE_COST);
             self.scheduler.set_subscription_limit(publication.subscription_limit);
             self.advance_publication(topic, publication);
             self.scheduler.set_subscription_limit(None);
+            self.context.budget().charge(MESSAGE_COST);
         }
     }
 
@@ -77,7 +77,7 @@ impl Machine {
         if let Some(next) = next {
             *remaining = next..=*remaining.end();
             self.publications.push_front(topic, publication);
-            return self.timers.postpone(Timer::ResumePublish(topic));
+            return self.tasks.push(Task::Publish(topic));
         }
         if !*has_recipient {
             self.report_if_unmatched(routed);

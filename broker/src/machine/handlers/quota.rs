@@ -224,14 +224,6 @@ impl Machine {
         }
     }
 
-    /// Charges a new wildcard consumer for `count` more of the queues that existed when it opened.
-    pub(super) fn charge_matches(&mut self, key: ConsumerKey, count: usize) -> Result<(), ProviderError> {
-        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
-        let Some((charge, bytes)) = &mut consumer.charge else { return Ok(()) };
-        *bytes += count * MATCH_BYTES;
-        charge.grow(weight(*bytes) - charge.amount())
-    }
-
     fn try_charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> Result<(), ProviderError> {
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
         let Some(queue) = self.destinations.queue(queue).expected() else { return Ok(()) };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 use corriere_store::{DeliveryState, RemoveReason, StoreOperation};
 
-use crate::machine::budget::{SETTLE_COST, TIMER_COST};
+use crate::machine::budget::TIMER_COST;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -63,25 +63,16 @@ impl Machine {
 
     /// Requeues the messages that a consumer prefetched but never passed to the application. A message that
     /// was being redelivered to this consumer stays reserved for the consumer.
-    ///
-    /// Covers the deliveries after `after`, up to and including `last`. If the budget is spent first, returns the
-    /// delivery after which to continue.
-    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey, after: u64, last: u64) -> Option<u64> {
-        let mut previous = after;
+    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
+        let mut previous = 0;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched(previous, last)
+            && let Some((number, at)) = consumer.next_prefetched(previous)
         {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(previous);
-            }
-            self.context.budget().charge_settlement(SETTLE_COST);
             previous = number;
-            let Some(at) = at else { continue };
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);
         }
-        None
     }
 
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
@@ -196,19 +187,16 @@ impl Machine {
             self.advise_subscription_deleted(key);
         }
         if let Some(backlog) = self.destinations.delete_queue(key).expected() {
-            self.reap(key, backlog);
+            self.free_backlog(key, backlog);
         }
     }
 
-    pub(super) fn reap(&mut self, key: QueueKey, backlog: Backlog) {
+    /// Frees the entries that a discarded backlog has in memory. Its paged-out part costs nothing.
+    pub(super) fn free_backlog(&mut self, key: QueueKey, mut backlog: Backlog) {
         backlog.pages().cancel_timer(key, &mut self.timers);
-        if self.reaper.add(key, backlog) {
-            self.run_reaper();
+        while let Some((position, entry)) = backlog.pop() {
+            entry.cancel_timers(key.at(position), &mut self.timers, self.context.now());
+            entry.release(&mut self.cache);
         }
-    }
-
-    pub(super) fn run_reaper(&mut self) {
-        let now = self.context.now();
-        self.reaper.run(&mut self.cache, &mut self.timers, self.context.budget(), now);
     }
 }

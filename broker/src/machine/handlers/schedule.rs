@@ -30,6 +30,7 @@ use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
 use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
 use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
 
@@ -138,7 +139,7 @@ impl Machine {
             queue.usage().consumers() > 0
                 || queue.backlog().is_reading()
                 || self.timers.is_holding_back(self.context.wall())
-                || self.timers.is_postponed(Timer::ResumeDispatch(queue.key()))
+                || self.tasks.contains(Task::Dispatch(queue.key()))
         })
     }
 
@@ -233,18 +234,19 @@ impl Machine {
                 return self.load_due_jobs(key);
             };
             // A timer that is being held back may belong to an earlier job.
-            if self.context.budget().is_spent() || self.timers.is_holding_back(due) {
-                return self.timers.postpone(Timer::ResumeDispatch(key));
+            let is_held_back = self.tasks.contains(Task::FireTimers) && self.timers.is_holding_back(due);
+            if self.context.budget().is_spent() || is_held_back {
+                return self.tasks.push(Task::Dispatch(key));
             }
             if self.suspend_if_denied(key.at(position), &job, target) {
                 suspended += 1;
                 if suspended == MAX_JOBS_PER_STEP {
-                    return self.timers.insert(now.saturating_add(STEP_INTERVAL), Timer::ResumeDispatch(key));
+                    return self.timers.insert(now.saturating_add(STEP_INTERVAL), Timer::RetryDispatch(key));
                 }
             } else if !self.fire(key.at(position), &job, target) {
                 // Rounding lets repeated attempts share one timer.
                 let retry = Timestamp((now.0 + 1).next_multiple_of(FULL_POLL_MILLIS));
-                return self.timers.insert(retry, Timer::ResumeDispatch(key));
+                return self.timers.insert(retry, Timer::RetryDispatch(key));
             }
         }
     }

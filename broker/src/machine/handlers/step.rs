@@ -13,9 +13,9 @@ use crate::machine::errors::{Expected, not_found};
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
 use crate::machine::queue::Queue;
-use crate::machine::settlements::Scope;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 
 /// When to send the reply to a successful command.
@@ -64,19 +64,14 @@ impl Machine {
             self.restart_wall_timers();
         }
         self.context.renew_budget();
-        let postponed = self.timers.postponed_count();
-        // Only a tick resumes postponed work. Otherwise one client's backlog of it would slow every command.
-        let mut inputs = inputs.into_iter().peekable();
-        let is_tick = matches!(inputs.peek(), Some(Input::Tick));
-        if is_tick {
-            self.timers.resume_message_timers();
-        }
+        let waiting_tasks = self.tasks.len();
         if self.fire_timers() || self.context.has_due_work() {
             self.run_until_idle();
         }
-        if postponed > 0 && is_tick {
-            self.context.renew_budget();
-            self.resume_postponed(postponed);
+        // Only a tick runs tasks. Otherwise one client's backlog of them would slow every command.
+        let mut inputs = inputs.into_iter().peekable();
+        if matches!(inputs.peek(), Some(Input::Tick)) {
+            self.run_tasks(waiting_tasks);
         }
         // The inputs have a budget of their own, so that other clients' unfinished work does not hold them back.
         self.context.renew_budget();
@@ -92,7 +87,7 @@ impl Machine {
                 Some(held) => held.hold(input),
                 None => Some(input),
             };
-            let Some(input) = input.and_then(|it| self.hold_for_settlement(it)) else { continue };
+            let Some(input) = input else { continue };
             let is_completion = matches!(input, Input::Stored { .. });
             if is_completion {
                 // Consecutive completions, as from a group commit, share one dispatch pass.
@@ -139,63 +134,75 @@ impl Machine {
         effects.load = self.pager.take_requests();
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
-        effects.wake_at = self.timers.wake_at(self.context.moment());
+        effects.wake_at = if self.tasks.is_empty() {
+            self.timers.next_due(self.context.moment())
+        } else {
+            Some(self.context.now())
+        };
         effects
     }
 
     /// Fires the timers that are due, but those of single messages only until the budget is spent. Returns `false`
     /// if no timer has fired.
     fn fire_timers(&mut self) -> bool {
-        let mut has_fired = false;
-        while let Some(timer) = self.timers.pop_due(self.context.moment()) {
+        let (now, mut has_fired) = (self.context.moment(), false);
+        while let Some(timer) = self.timers.pop_due(now, self.tasks.contains(Task::FireTimers)) {
             has_fired = true;
             self.fire_timer(timer);
-            if self.context.budget().is_spent_for_admission() {
-                self.timers.pause_message_timers(self.context.moment());
+            if self.context.budget().is_spent() && self.timers.has_due_message_timer(now) {
+                self.tasks.push(Task::FireTimers);
             }
         }
         has_fired
     }
 
-    /// Continues the first `count` pieces of postponed work, until the budget is spent.
-    fn resume_postponed(&mut self, count: usize) {
+    /// Gives up to `count` tasks a turn, until they have spent one budget together. Each turn starts with a whole budget,
+    /// so that no task depends on what the others leave.
+    fn run_tasks(&mut self, count: usize) {
+        let mut total = self.context.budget().renewed();
         for _ in 0..count {
-            if self.context.budget().is_spent() || self.context.budget().is_spent_for_settlement() {
+            let Some(task) = self.tasks.pop() else { return };
+            self.context.renew_budget();
+            self.run_task(task);
+            self.run_until_idle();
+            total.charge(COPY_COST + self.context.budget().spent());
+            if total.is_spent() {
                 return;
             }
-            let Some(timer) = self.timers.pop_postponed().expected() else { return };
-            self.context.budget().charge(COPY_COST);
-            self.fire_timer(timer);
-            self.run_until_idle();
+        }
+    }
+
+    fn run_task(&mut self, task: Task) {
+        if task != Task::Admit {
+            self.admission.recheck();
+        }
+        match task {
+            Task::FireTimers => _ = self.fire_timers(),
+            Task::Dispatch(queue) => self.dispatch_queue(queue),
+            Task::Serve(key) => self.context.schedule_consumer(key),
+            Task::Publish(topic) => self.resume_publications(topic),
+            Task::Bind => self.transactions.resume_binding(),
+            Task::Admit | Task::UnblockFromStore => self.admit_blocked_sends(),
+            Task::BlockOnStore => self.move_memory_waiters(),
+            Task::RetryDeadLetters => self.resume_dead_letters(),
+            Task::Announce => _ = self.announce(),
+            Task::Evict(connection) => self.evict_if_over_limit(connection),
         }
     }
 
     fn fire_timer(&mut self, timer: Timer) {
-        if timer != Timer::ResumeAdmission {
-            self.admission.recheck();
-        }
+        self.admission.recheck();
         match timer {
-            // The caller admits blocked sends after every timer.
-            Timer::ResumeAdmission | Timer::ResumeStoreSpace => {}
-            Timer::ResumeStoreFull => self.move_memory_waiters(),
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) | Timer::Job(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
-            Timer::ResumeDeadLetters => self.resume_dead_letters(),
-            Timer::ResumeRestored(queue) => self.resume_restored(queue),
-            Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
-            Timer::ResumeConsumer(key) => self.context.schedule_consumer(key),
-            Timer::ResumeRelease(key) => self.release_delivered(key, 0),
-            Timer::ResumeSettlement(owner) => self.resume_settlement(owner),
-            Timer::ResumePublish(topic) => self.resume_publications(topic),
-            Timer::ResumeBinding => self.transactions.resume_binding(),
+            Timer::RetryDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
             Timer::RetrySpill => self.resume_spilling(),
             Timer::CheckSlowConsumers => self.check_slow_consumers(),
             Timer::Cleanup => self.clean_up(),
             Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
             Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
-            Timer::Reap => self.run_reaper(),
             Timer::Will(number) => self.publish_will(number),
             Timer::MailboxExpiry(number) => self.expire_mailbox(number),
             Timer::ReplayRetained(number) => self.continue_replays(number),
@@ -203,7 +210,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn handle_input(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review without end.
         if !matches!(input, Input::Tick | Input::Command { command: Command::Send(_), .. }) {
             self.admission.recheck();
@@ -218,18 +225,8 @@ impl Machine {
                 self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
-                if let Some(task) = self.marking_before(connection, &command) {
-                    self.postpone_task(connection, task);
-                    let input = Input::Command { connection, request_id: request, command };
-                    return self.settlements.open(connection).inputs.push_front(input);
-                }
                 let mark = self.writes.mark();
                 match self.handle_command(connection, request, command) {
-                    Ok(Reply::Now(Confirmation::Done) | Reply::WhenStored)
-                        if self.settlements.has_tasks(connection) =>
-                    {
-                        self.confirm_when_settled(connection, request, mark);
-                    }
                     Ok(Reply::Now(confirmation)) => self.confirm(request, Ok(confirmation)),
                     Ok(Reply::WhenStored) => self.confirm_when_stored(request, mark),
                     Ok(Reply::Deferred) => {}
@@ -237,11 +234,7 @@ impl Machine {
                 }
             }
             Input::Disconnected { connection } => {
-                self.close(
-                    connection,
-                    Scope::Connection,
-                    Cause::failure("the consumer's connection was lost"),
-                );
+                self.close_connection(connection, &Cause::failure("the consumer's connection was lost"));
             }
             Input::Stored { batch, outcome } => self.on_stored(batch, &outcome),
             Input::Loaded { messages } => self.on_loaded(messages),
@@ -306,8 +299,8 @@ impl Machine {
             Command::Begin { transaction } => {
                 let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
                 let store_id = store_id.clone();
-                let share = self.clients.uncommitted_share(connection);
-                self.transactions.begin(connection, store_id, transaction, charge, share)?;
+                let tally = self.clients.transaction_tally(connection);
+                self.transactions.begin(connection, store_id, transaction, charge, tally)?;
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
@@ -328,8 +321,8 @@ impl Machine {
                 self.request_rollback(connection, &transaction, cause.as_ref())?;
             }
             Command::Recover => {
-                self.list_branches(connection, request);
-                return Ok(Reply::Deferred);
+                let branches = self.transactions.in_doubt().into_iter().map(|branch| branch.xid);
+                return Ok(Reply::Now(Confirmation::Recovered(branches.collect())));
             }
             Command::Forget { transaction } => self.transactions.forget(&transaction)?,
             // The client implements the acknowledge mode.
@@ -337,7 +330,7 @@ impl Machine {
             Command::CloseSession { session } => {
                 self.clients.check_session(connection, session)?;
                 let cause = Cause::failure("the session was closed before the message was acknowledged");
-                self.close(connection, Scope::Session(session), cause);
+                self.close_session(connection, session, &cause);
             }
             Command::OpenProducer { producer, session, identity: _, destination } => {
                 self.open_producer((connection, producer), session, destination.as_ref())?;
@@ -385,7 +378,7 @@ impl Machine {
             Command::Acceptor(command) => return self.handle_acceptor_command(connection, request, command),
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
-                self.close(connection, Scope::Connection, cause);
+                self.close_connection(connection, &cause);
             }
             _ => return Err(not_found("handler for", "this command")),
         }
@@ -414,14 +407,14 @@ impl Machine {
             AcceptorCommand::SetRollbackOnly { transaction, reason } => {
                 self.fail_active_transaction(connection, Some(&transaction), reason.as_str());
             }
-            AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, access),
+            AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, &*access),
             AcceptorCommand::Mailbox(command) => {
                 return self.handle_mailbox_command(connection, request, *command);
             }
             // The runtime keeps track of client ids.
             AcceptorCommand::ReleaseClientId => {
                 let cause = Cause::failure("the connection was lost before the transaction was committed");
-                self.close(connection, Scope::Client, cause);
+                self.release_departed_client(connection, &cause);
             }
         }
         Ok(Reply::WhenStored)
@@ -496,7 +489,6 @@ impl Machine {
                 OnStored::ConsumerOpened { consumer, request } => {
                     self.clients.confirm_after_dispatch(consumer, request);
                 }
-                OnStored::ConsumerAttached(request) => self.on_attached_queues_stored(request),
                 OnStored::Decision { transaction, decision, request } => {
                     self.on_decision_stored(&transaction, decision, request, error.as_ref());
                 }

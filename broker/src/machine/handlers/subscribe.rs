@@ -7,27 +7,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::provider::{
-    Cause, Confirmation, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,
-};
+use corriere_core::provider::{Cause, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, DiscardReason};
 use corriere_store::{StoreOperation, SubscriptionName};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
-use crate::machine::destinations::QueueSearch;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
-use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
 
 impl Machine {
     /// Opens a consumer. The reply to `request` is deferred until the messages that are already available
-    /// have been dispatched to the new consumer. A wildcard that needs several steps to find its queues is confirmed
-    /// once it has found them.
+    /// have been dispatched to the new consumer.
     pub(super) fn open_consumer(
         &mut self,
         connection: ConnectionKey,
@@ -48,11 +43,8 @@ impl Machine {
             SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
-        let (matched, rest) = if destination.is_topic() {
-            (BTreeSet::new(), None)
-        } else {
-            self.destinations.search_queues(destination, &QueueSearch::default(), self.context.budget())
-        };
+        self.check_search_cost(destination)?;
+        let matched = self.destinations.matching_queues(destination);
         let matches = matched.len().max(usize::from(self.destinations.find(destination).is_some()));
         let charge = self.charge_consumer(connection, subscribe, matches)?;
         let queues = match durable_name {
@@ -68,12 +60,7 @@ impl Machine {
         for queue in queues {
             self.attach(key, queue);
         }
-        if let Some(search) = rest {
-            self.postpone_task(connection, Task::Attach { key, search });
-            let mark = self.writes.mark();
-            self.confirm_when_settled(connection, request, mark);
-            self.store_attached_queues(connection);
-        } else if !subscribe.kind.is_durable() {
+        if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
                 self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
             } else {
@@ -82,49 +69,6 @@ impl Machine {
         }
         self.apply_default_prefetch(key);
         Ok(())
-    }
-
-    /// Attaches a new wildcard consumer to more of the existing queues. If the budget is spent first, returns where to
-    /// continue. If the queues exceed its quota, closes the consumer and fails its request.
-    pub(super) fn continue_attaching(
-        &mut self,
-        key: ConsumerKey,
-        search: &QueueSearch,
-    ) -> Option<QueueSearch> {
-        let consumer = self.clients.consumer(key).expected()?;
-        if consumer.is_closed() {
-            return None;
-        }
-        let (mut queues, rest) =
-            self.destinations.search_queues(consumer.destination(), search, self.context.budget());
-        queues.retain(|queue| !consumer.receives_from(*queue));
-        if let Err(error) = self.charge_matches(key, queues.len()) {
-            self.abort_consumer(key, &Cause::failure(error.to_string()));
-            self.settlements.open(key.0).error = Some(error);
-            return None;
-        }
-        for queue in queues {
-            self.attach(key, queue);
-        }
-        self.schedule_consumer(key);
-        rest
-    }
-
-    /// Stores the selectors that the new wildcard consumer of `connection` has added in this step, and makes its request
-    /// wait for that. After a crash, the queues would otherwise leave out the messages of a confirmed consumer.
-    pub(super) fn store_attached_queues(&mut self, connection: ConnectionKey) {
-        if self.bind_new_queues()
-            && let Some(request) = self.settlements.open(connection).request
-        {
-            self.writes.hold(request, 1);
-            self.writes.on_complete(OnStored::ConsumerAttached(request));
-        }
-    }
-
-    pub(super) fn on_attached_queues_stored(&mut self, request: RequestId) {
-        if let Some(result) = self.writes.count_down(request, None) {
-            self.confirm(request, result.map(|()| Confirmation::Done));
-        }
     }
 
     /// Attaches the consumer `key` to `queue`, and schedules dispatch if necessary.

@@ -13,10 +13,8 @@ use corriere_core::{Destination, DiscardReason, Timestamp};
 use corriere_store::StoreOperation;
 
 use crate::internal;
-use crate::machine::budget::{ADMISSION_COST, ATTACH_COST};
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::{ConnectionKey, QueueKey, Target};
-use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -68,48 +66,29 @@ impl Machine {
             let reason = format!("it still has consumers ({consumers}); close them before deleting it");
             return Err(invalid_destination(destination, reason));
         }
-        self.remove_temporary(connection, destination);
+        self.remove_temporary(destination);
         Ok(())
     }
 
     /// Removes a temporary destination. Its open browsers receive an end-of-browse notification, and any
     /// blocked sends to the destination fail.
-    pub(super) fn remove_temporary(&mut self, owner: ConnectionKey, destination: &Destination) {
+    pub(super) fn remove_temporary(&mut self, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
-            self.context.budget().charge_settlement(ATTACH_COST);
             self.delete_queue(queue, DiscardReason::TemporaryDeleted);
             for key in self.clients.browsers_of(queue).collect::<Vec<_>>() {
-                self.context.budget().charge_settlement(ATTACH_COST);
                 self.poll_browser(key);
             }
         }
-        self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
-        if let Some(rest) = self.fail_sends_to(destination.clone()) {
-            self.postpone_task(owner, rest);
+        while let Some(number) = self.admission.oldest_send_to(destination) {
+            if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(destination)) {
+                self.advance_transaction(&transaction);
+            }
         }
         if let Ok(jobs) = internal::job_queue(destination)
             && let Some(Target::Queue(jobs)) = self.destinations.find(&jobs)
         {
             self.schedule_queue(jobs);
         }
-    }
-
-    /// Fails the blocked sends to a deleted temporary destination. Returns the task that continues if the budget is
-    /// spent.
-    pub(super) fn fail_sends_to(&mut self, destination: Destination) -> Option<Task> {
-        // Another connection with the owner's id can have created the destination again.
-        while self.destinations.find(&destination).is_none()
-            && let Some(number) = self.admission.oldest_send_to(&destination)
-        {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(Task::FailSendsTo(destination));
-            }
-            self.context.budget().charge_settlement(ADMISSION_COST);
-            if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(&destination)) {
-                self.advance_transaction(&transaction);
-            }
-        }
-        None
     }
 
     /// Fails if a temporary topic cannot have another subscription.
@@ -145,7 +124,7 @@ impl Machine {
         if self.reason_in_use(Target::Queue(key)).is_some() {
             // Rounding lets repeated attempts share one timer.
             let retry = Timestamp((self.context.now().0 + 1).next_multiple_of(DELETION_RETRY_MILLIS));
-            self.timers.insert(retry, Timer::ResumeDispatch(key));
+            self.timers.insert(retry, Timer::RetryDispatch(key));
         } else if let Some(jobs) = self.destinations.name(Target::Queue(key)).cloned() {
             self.delete_queue(key, DiscardReason::TemporaryDeleted);
             self.destinations.remove(&jobs);

@@ -3,27 +3,21 @@
 //! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
 //! only one small record.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError, RollbackReason};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 use corriere_store::{EnqueueReason, RemoveReason};
 
-use crate::machine::budget::{MESSAGE_COST, SETTLE_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
-use crate::machine::settlements::{BranchListing, Commit, Rollback, STORE, Task, UnwrittenDecision};
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
 use crate::status::{BranchState, Resolution};
-
-/// The most acknowledgements that a rollback sorts. More are undone in the order in which they were made.
-const MAX_SORTED_ACKS: usize = 16_384;
 
 impl Machine {
     /// Starts committing or preparing a transaction, if the client has asked to do so. Does nothing yet if
@@ -38,10 +32,9 @@ impl Machine {
             return;
         }
         if let Some(operation) = transaction.begin_storing(decision) {
-            let unwritten = UnwrittenDecision { key: key.clone(), decision, request, operation, marked: 0 };
-            if let Some(rest) = self.write_decision(unwritten) {
-                self.postpone_task(key.0, Task::Decide(Box::new(rest)));
-            }
+            self.mark_in_doubt(key, decision);
+            self.writes.record(operation);
+            self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
             if let Some(transaction) = self.transactions.remove(key).expected() {
                 self.notify_participants(key, transaction.participants(), true);
@@ -52,30 +45,17 @@ impl Machine {
         }
     }
 
-    /// Marks a transaction's messages as in doubt, and then writes its commit or prepare record. Returns what is left
-    /// when the budget is spent. In the meantime, the transaction's phase keeps it from changing or rolling back.
-    pub(super) fn write_decision(&mut self, mut unwritten: UnwrittenDecision) -> Option<UnwrittenDecision> {
-        let work = self.transactions.get(&unwritten.key).expected()?.work();
-        let ack_count = if unwritten.decision == Decision::Prepare { work.acks.len() } else { 0 };
-        while unwritten.marked < ack_count + work.sends.len() {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(unwritten);
-            }
-            self.context.budget().charge_settlement(MESSAGE_COST);
-            if let Some(index) = unwritten.marked.checked_sub(ack_count) {
-                self.dedup.mark_in_doubt(work.sends.id_at(index));
-            } else {
-                let TransactedAck { at, delivery } = work.acks[unwritten.marked];
+    /// Marks the messages of a transaction whose commit or prepare is about to be written.
+    fn mark_in_doubt(&mut self, key: &TransactionKey, decision: Decision) {
+        let Some(transaction) = self.transactions.get(key).expected() else { return };
+        self.dedup.mark_in_doubt(transaction.sends().stored_ids());
+        if decision == Decision::Prepare {
+            for &TransactedAck { at, delivery } in &transaction.work().acks {
                 if let Some(consumer) = delivery.and_then(|(key, _)| self.clients.consumer(key)).expected() {
                     self.attempts.clear(consumer, at);
                 }
             }
-            unwritten.marked += 1;
         }
-        let UnwrittenDecision { key, decision, request, operation, .. } = unwritten;
-        self.writes.record(operation);
-        self.writes.on_complete(OnStored::Decision { transaction: key, decision, request });
-        None
     }
 
     /// Marks a transaction rollback-only and fails its blocked sends. If the client has already requested a
@@ -87,9 +67,8 @@ impl Machine {
     fn set_rollback_only(&mut self, key: &TransactionKey, reason: &RollbackReason) {
         let Some(transaction) = self.transactions.get_mut(key) else { return };
         transaction.set_rollback_only(reason);
-        let blocked = transaction.take_blocked_sends();
-        if let Some(rest) = self.cancel_sends(blocked, rolled_back(key, reason)) {
-            self.postpone_task(key.0, rest);
+        for number in transaction.take_blocked_sends() {
+            self.cancel_blocked_send(number, rolled_back(key, reason));
         }
         self.advance_transaction(key);
     }
@@ -136,58 +115,34 @@ impl Machine {
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
         let Some(transaction) = self.transactions.remove(key).expected() else { return };
-        let owner = if transaction.may_store_sends() { STORE } else { key.0 };
-        let participants = transaction.participants().collect();
-        let work = transaction.into_work();
-        let commit = Commit {
-            key: key.clone(),
-            duplicate_ids: self.duplicate_ids.take_keys_of(key).into_iter(),
-            participants,
-            sends: work.sends.into_vec().into_iter(),
-            acks: work.acks.into_iter(),
-            origin: work.origin,
-            request,
-        };
-        if let Some(rest) = self.continue_commit(commit) {
-            self.postpone_task(owner, Task::Commit(Box::new(rest)));
+        self.notify_participants(key, transaction.participants(), true);
+        let (work, write_count) = (transaction.into_work(), self.records.write_count());
+        for id in self.duplicate_ids.take_keys_of(key) {
+            self.settle_duplicate_id(id, true);
         }
+        for ack in work.acks {
+            self.commit_ack(ack);
+        }
+        for send in work.sends.into_vec() {
+            self.commit_send(send, work.origin);
+        }
+        self.confirm_enqueued(request, write_count);
     }
 
-    /// Removes the messages that a committed transaction has acknowledged, and enqueues its sends. Returns what is left
-    /// when the budget is spent.
-    pub(super) fn continue_commit(&mut self, mut commit: Commit) -> Option<Commit> {
-        let write_count = self.records.write_count();
-        while commit.duplicate_ids.len() + commit.acks.len() + commit.sends.len() > 0 {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(commit);
-            }
-            if let Some(id) = commit.duplicate_ids.next() {
-                self.context.budget().charge_settlement(SETTLE_COST);
-                self.settle_duplicate_id(id, true);
-            } else if let Some(ack) = commit.acks.next() {
-                self.context.budget().charge_settlement(SETTLE_COST);
-                self.commit_ack(ack);
-            } else if let Some(UncommittedSend { routed, id, is_bound, is_unretained, .. }) =
-                commit.sends.next()
-            {
-                self.context.budget().charge_settlement(settlement_cost(&routed));
-                if let Some(id) = id {
-                    self.dedup.clear_in_doubt(&id);
-                    self.dedup.record_stored(&id);
-                }
-                if is_unretained && let Some(topic) = self.destinations.name(routed.target).cloned() {
-                    self.report_discard(&topic, DiscardReason::NotRetained);
-                }
-                if is_bound {
-                    self.enqueue_bound(routed);
-                } else {
-                    self.enqueue_routed(routed, EnqueueReason::Sent, commit.origin);
-                }
-            }
+    fn commit_send(&mut self, send: UncommittedSend, origin: Option<ConnectionKey>) {
+        let UncommittedSend { routed, id, is_bound, is_unretained, .. } = send;
+        if let Some(id) = id {
+            self.dedup.clear_in_doubt(&id);
+            self.dedup.record_stored(&id);
         }
-        self.notify_participants(&commit.key, commit.participants, true);
-        self.confirm_enqueued(commit.request, write_count);
-        None
+        if is_unretained && let Some(topic) = self.destinations.name(routed.target).cloned() {
+            self.report_discard(&topic, DiscardReason::NotRetained);
+        }
+        if is_bound {
+            self.enqueue_bound(routed);
+        } else {
+            self.enqueue_routed(routed, EnqueueReason::Sent, origin);
+        }
     }
 
     fn commit_ack(&mut self, TransactedAck { at, delivery }: TransactedAck) {
@@ -221,7 +176,8 @@ impl Machine {
     }
 
     fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &RollbackReason) {
-        self.roll_back(key.0, key, None, reason, Some(request));
+        self.roll_back(key, None, reason);
+        self.confirm(request, Err(rolled_back(key, reason)));
     }
 
     pub(super) fn request_rollback(
@@ -231,33 +187,8 @@ impl Machine {
         cause: Option<&Cause>,
     ) -> Result<(), ProviderError> {
         self.transactions.check_rollback(connection, id)?;
-        self.abort_transaction(connection, &transaction_key(connection, id), cause);
+        self.abort_transaction(&transaction_key(connection, id), cause);
         Ok(())
-    }
-
-    /// Answers an XA `Recover` request with the prepared branches, oldest first, and then the heuristically completed
-    /// ones. The answer includes every branch that stays prepared until it is sent.
-    pub(super) fn list_branches(&mut self, connection: ConnectionKey, request: RequestId) {
-        let listing =
-            BranchListing { request, next: (NO_CONNECTION, TransactionId::Local(0)), found: BTreeMap::new() };
-        self.start_task(connection, Task::ListBranches(Box::new(listing)));
-    }
-
-    /// Returns what is left of `listing` when the budget is spent.
-    pub(super) fn continue_listing(&mut self, listing: BranchListing) -> Option<BranchListing> {
-        let BranchListing { request, next, mut found } = listing;
-        for (key, order) in self.transactions.branches_from(next) {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(BranchListing { request, next: key.clone(), found });
-            }
-            self.context.budget().charge_settlement(SETTLE_COST);
-            if let (TransactionId::Xa(xid), Some(order)) = (&key.1, order) {
-                found.insert(order, xid.clone());
-            }
-        }
-        let branches = found.into_values().chain(self.transactions.heuristic_branches()).collect();
-        self.confirm(request, Ok(Confirmation::Recovered(branches)));
-        None
     }
 
     /// Applies an operator's decision about an in-doubt XA branch.
@@ -272,7 +203,6 @@ impl Machine {
             Resolution::Rollback => {
                 self.transactions.record_heuristic(xid, BranchState::HeuristicRollback)?;
                 self.abort_transaction(
-                    NO_CONNECTION,
                     &key,
                     Some(&Cause::failure("an operator rolled back the transaction")),
                 );
@@ -292,7 +222,7 @@ impl Machine {
             .filter_map(|number| self.cancel_blocked_send(number, ProviderError::ConnectionLost))
             .collect();
         for transaction in self.transactions.disconnect(connection) {
-            self.abort_transaction(connection, &transaction, Some(cause));
+            self.abort_transaction(&transaction, Some(cause));
         }
         // An XA branch that other connections have joined still exists, but must not commit without these sends.
         for transaction in incomplete {
@@ -313,99 +243,48 @@ impl Machine {
         }
     }
 
-    /// Rolls back a transaction and fails any commit or prepare request that is still waiting. The later commands of
-    /// `owner` wait for the rollback.
-    pub(super) fn abort_transaction(
-        &mut self,
-        owner: ConnectionKey,
-        key: &TransactionKey,
-        cause: Option<&Cause>,
-    ) {
+    /// Rolls back a transaction and fails any commit or prepare request that is still waiting.
+    pub(super) fn abort_transaction(&mut self, key: &TransactionKey, cause: Option<&Cause>) {
         let reason = &RollbackReason::from(cause.map_or("requested by the client", |cause| &cause.text));
         if let Some((_, request)) = self.transactions.get_mut(key).and_then(|it| it.pending_decision()) {
             self.confirm(request, Err(rolled_back(key, reason)));
         }
-        self.roll_back(owner, key, cause, reason, None);
+        self.roll_back(key, cause, reason);
     }
 
-    /// Rolls back a transaction. Any of its sends that are still blocked, and the request `rejected`, fail with an error
-    /// that includes `reason`. If the rollback dead-letters a message, `cause` is recorded as that message's failure
-    /// cause.
-    fn roll_back(
-        &mut self,
-        owner: ConnectionKey,
-        key: &TransactionKey,
-        cause: Option<&Cause>,
-        reason: &RollbackReason,
-        rejected: Option<RequestId>,
-    ) {
+    /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that includes `reason`. If
+    /// the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
+    fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &RollbackReason) {
         let Some(mut transaction) = self.transactions.remove(key).expected() else { return };
-        if let Some(rest) = self.cancel_sends(transaction.take_blocked_sends(), rolled_back(key, reason)) {
-            self.postpone_task(owner, rest);
+        for number in transaction.take_blocked_sends() {
+            self.cancel_blocked_send(number, rolled_back(key, reason));
         }
         if let Some(operation) = transaction.rollback_operation() {
             self.writes.record(operation);
         }
-        let was_in_doubt = transaction.is_in_doubt();
-        let participants = transaction.participants().collect();
+        self.notify_participants(key, transaction.participants(), false);
+        for id in self.duplicate_ids.take_keys_of(key) {
+            self.settle_duplicate_id(id, false);
+        }
+        // Clear a message's in-doubt flag only if this transaction set it. Another may have sent the same message.
+        if transaction.is_in_doubt() {
+            for id in transaction.sends().stored_ids() {
+                self.dedup.clear_in_doubt(id);
+            }
+        }
         let mut work = transaction.into_work();
-        if work.acks.len() <= MAX_SORTED_ACKS {
-            // Sort so that messages reach the dead-letter queue in their original order.
-            work.acks.sort_by_key(|ack| ack.at);
+        for send in work.sends.into_vec() {
+            self.report_rolled_back(send.routed.target);
+            self.cache.release_routed(send.routed);
         }
-        let rollback = Rollback {
-            key: key.clone(),
-            duplicate_ids: self.duplicate_ids.take_keys_of(key).into_iter(),
-            participants,
-            sends: work.sends.into_vec().into_iter(),
-            acks: work.acks.into_iter(),
-            earlier_queues: BTreeSet::new(),
-            was_in_doubt,
-            cause: cause
-                .cloned()
-                .unwrap_or_else(|| Cause::failed_commit("the transaction was rolled back", reason.is_full)),
-            rejected: rejected.map(|request| (request, rolled_back(key, reason))),
-        };
-        if let Some(rest) = self.continue_rollback(rollback) {
-            self.postpone_task(owner, Task::RollBack(Box::new(rest)));
+        let cause = cause
+            .cloned()
+            .unwrap_or_else(|| Cause::failed_commit("the transaction was rolled back", reason.is_full));
+        // Sort so that messages reach the dead-letter queue in their original order.
+        work.acks.sort_by_key(|ack| ack.at);
+        for ack in work.acks {
+            self.undo_ack(ack, &cause);
         }
-    }
-
-    /// Releases the sends of a rolled-back transaction and undoes its acknowledgements. Returns what is left when the
-    /// budget is spent.
-    pub(super) fn continue_rollback(&mut self, mut rollback: Rollback) -> Option<Rollback> {
-        while rollback.duplicate_ids.len() + rollback.sends.len() + rollback.acks.len() > 0 {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(rollback);
-            }
-            if let Some(id) = rollback.duplicate_ids.next() {
-                self.context.budget().charge_settlement(SETTLE_COST);
-                self.settle_duplicate_id(id, false);
-            } else if let Some(UncommittedSend { routed, id, .. }) = rollback.sends.next() {
-                self.context.budget().charge_settlement(settlement_cost(&routed));
-                // Clear the message's in-doubt flag only if this transaction set it. Another transaction may have
-                // sent the same message.
-                if rollback.was_in_doubt
-                    && let Some(id) = id
-                {
-                    self.dedup.clear_in_doubt(&id);
-                }
-                self.report_rolled_back(routed.target);
-                self.cache.release_routed(routed);
-            } else if let Some(ack) = rollback.acks.next() {
-                self.context.budget().charge_settlement(SETTLE_COST);
-                self.undo_ack(ack, &rollback.cause);
-                if rollback.acks.as_slice().first().is_some_and(|next| next.at.queue != ack.at.queue) {
-                    rollback.earlier_queues.insert(ack.at.queue);
-                }
-            }
-        }
-        // The participants may ask for a redelivery as soon as they know, so the deliveries must be theirs again.
-        self.notify_participants(&rollback.key, rollback.participants, false);
-        if let Some((request, error)) = rollback.rejected {
-            self.confirm(request, Err(error));
-        }
-        None
     }
 
     /// Undoes a transacted acknowledgement during rollback. If the consumer is still open, the message
@@ -430,12 +309,6 @@ impl Machine {
         }
         self.remove_consumer_if_finished(key);
     }
-}
-
-/// Returns the cost of enqueuing or releasing a transacted send, with the copies for all of its recipients.
-fn settlement_cost(routed: &RoutedMessage) -> u64 {
-    let own = SETTLE_COST * routed.copies.len().max(1) as u64;
-    own + routed.forwards.iter().map(settlement_cost).sum::<u64>()
 }
 
 pub(super) fn rolled_back(key: &TransactionKey, reason: &RollbackReason) -> ProviderError {

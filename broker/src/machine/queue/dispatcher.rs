@@ -79,7 +79,7 @@ struct Lane {
 /// The action that the dispatcher takes for the next message at a `Lane`'s cursor.
 enum Action {
     Dispatch(Rank),
-    /// Skip the message, because the selector does not match, its message group is paused, or a consumer in
+    /// Skip the message, because the selector does not match, its message group is blocked, or a consumer in
     /// another lane owns the group. Holds the group's key if the lane must revisit the message when the group
     /// is released.
     Skip(Option<GroupKey>),
@@ -388,7 +388,7 @@ impl Dispatcher {
             |is_match: Option<bool>| Action::Skip(if is_match == Some(false) { None } else { entry.group });
         let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group)) {
             Access::Any => Action::Dispatch(*lane.eligible.first()?),
-            Access::Paused => return Some(skip_group(matches(lane))),
+            Access::Blocked => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {
                 let owner = self.members.get(&key).expected()?;
                 let owners_lane = self.lanes.get(owner.lane).expected()?;

@@ -1,6 +1,6 @@
 //! Tracks which consumer owns each of a queue's message groups (`JMSXGroupID`).
 //!
-//! A group can be reassigned only when all of its dispatched messages are settled. A group is paused while
+//! A group can be reassigned only when all of its dispatched messages are settled. A group is blocked while
 //! any of its messages is awaiting redelivery. Together, these rules ensure that a group's messages are
 //! processed by one consumer at a time, in queue order.
 
@@ -25,7 +25,7 @@ pub(super) type GroupKey = u32;
 pub(super) enum Access {
     Any,
     Owner(ConsumerKey),
-    Paused,
+    Blocked,
 }
 
 /// The reason why a message group must stay with its current consumer: one of its messages is unsettled or
@@ -95,11 +95,11 @@ impl Groups {
         match self.groups.get(&key) {
             None => Access::Any,
             Some(Group { owner: Some(owner), delayed: 0, .. }) => Access::Owner(*owner),
-            Some(_) => Access::Paused,
+            Some(_) => Access::Blocked,
         }
     }
 
-    /// Records that the dispatcher skipped the message at `position`, because the message's group was paused
+    /// Records that the dispatcher skipped the message at `position`, because the message's group was blocked
     /// or owned by another consumer.
     pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
