@@ -19,12 +19,11 @@ pub struct BrokerConfig {
     /// non-persistent messages to disk. If memory is still full, the broker applies the target destination's
     /// [`FullPolicy`](crate::FullPolicy).
     ///
-    /// - One eighth of the limit is reserved for nearly empty destinations, so that a full destination does
-    ///   not block them. Nothing is reserved if the limit is below 256 KiB.
+    /// - At seven eighths of the limit, each user may send one more eighth to nearly empty destinations, so that
+    ///   neither a full destination nor another user blocks them. Up to eight users have such a share at once.
+    ///   There are no shares if the limit is below 256 KiB.
     /// - If a consumer must complete a send to make progress, that send may use up to twice the limit, plus
     ///   one message.
-    /// - Each authenticated user may send another 1/16 of the limit to nearly empty destinations, so that users
-    ///   do not block each other. All users together may add half of the limit.
     /// - A message larger than the limit is accepted once no other messages are in memory, or once the
     ///   consumers of its destination are idle.
     /// - Dead-lettering never blocks on the limit.

@@ -15,7 +15,7 @@ use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::{RecoveredMessage, StoredId, job_id, readdress};
 use hashlink::DefaultHashBuilder;
 
-use super::allowances::Allowances;
+use super::accounts::{Debit, Terms};
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
 use super::usage::UsageToken;
@@ -23,15 +23,11 @@ use super::usage::UsageToken;
 /// Sentinel expiration time for messages that never expire.
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// A destination is considered *small* if it uses at most `1 / SMALL_DIVISOR` of the broker's memory limit.
-/// Part of the limit is reserved for small destinations, so that a full destination does not block them.
-const SMALL_DIVISOR: u64 = 64;
-/// The threshold up to which a destination counts as small (see `SMALL_DIVISOR`) is rounded down to a
-/// multiple of this size. With a very low memory limit, the threshold rounds to zero, so no memory is
-/// reserved for small destinations.
-const SMALL_UNIT_BYTES: u64 = 4096;
-/// The amount of memory reserved for small destinations, as a multiple of the small-destination threshold.
-const RESERVE_FACTOR: u64 = 8;
+/// While memory is short, a user's share is `1 / SHARE_DIVISOR` of the limit, and one destination can take
+/// `1 / SHARE_DIVISOR` of a share.
+pub(crate) const SHARE_DIVISOR: u64 = 8;
+/// A share is rounded down to a multiple of this size, so a very low memory limit has no shares.
+const SHARE_UNIT_BYTES: u64 = 32 * 1024;
 
 /// The memory that each further destination of a shared message needs for its own headers.
 pub(crate) const HEADER_BYTES: u64 = 256;
@@ -112,12 +108,12 @@ pub(crate) struct RoutedMessage {
     /// The quota charge of a scheduled message, which its queue takes over.
     pub(crate) charge: Option<Box<Charge>>,
     /// The charge to the sender's share of a nearly full store. Each queue that stores the message keeps a reference.
-    pub(crate) store_charge: Option<Arc<Charge>>,
+    pub(crate) store_charge: Option<Arc<Debit>>,
     pub(crate) _usage: UsageToken,
 }
 
 impl RoutedMessage {
-    pub(crate) fn set_store_charge(&mut self, charge: Option<&Arc<Charge>>) {
+    pub(crate) fn set_store_charge(&mut self, charge: Option<&Arc<Debit>>) {
         self.store_charge = charge.cloned();
         for forward in &mut self.forwards {
             forward.store_charge = charge.cloned();
@@ -228,11 +224,8 @@ pub(crate) struct MessageCache {
     /// The shareable messages in memory, keyed by a hash of their headers.
     contents: HashMap<u64, Content, DefaultHashBuilder>,
     used_by_target: HashMap<Target, u64, DefaultHashBuilder>,
-    /// A destination may use the memory reserved for small destinations while it uses at most this many
-    /// bytes.
-    small_limit: u64,
-    used_by_small: u64,
-    allowances: Allowances,
+    /// The debits of the bodies that were admitted while memory was short, keyed by the address of the body.
+    debits: LookupMap<usize, Vec<Arc<Debit>>>,
     /// The number of extra entries that are not charged. At most [`FREE_ENTRIES`].
     free_entries: u64,
     charged_entries: HashMap<Target, u64, DefaultHashBuilder>,
@@ -243,8 +236,12 @@ pub(crate) struct MessageCache {
 
 impl MessageCache {
     pub(crate) fn new(limit: u64) -> Self {
-        let small_limit = limit / SMALL_DIVISOR / SMALL_UNIT_BYTES * SMALL_UNIT_BYTES;
-        Self { limit, small_limit, allowances: Allowances::new(limit), ..Self::default() }
+        Self { limit, ..Self::default() }
+    }
+
+    /// Returns how memory is divided while it is short.
+    pub(crate) fn terms(&self) -> Terms {
+        Terms { limit: self.limit, share: self.limit / SHARE_DIVISOR / SHARE_UNIT_BYTES * SHARE_UNIT_BYTES }
     }
 
     /// Returns `true` if the cache is full enough that idle message bodies should be paged out.
@@ -269,9 +266,9 @@ impl MessageCache {
         self.used_by_target.get(&target).copied().unwrap_or(0)
     }
 
-    /// Returns the memory limit minus the reserve that is kept for destinations that use little memory.
+    /// Returns the usage at which memory is short. It leaves one share of the limit.
     pub(crate) fn shared_limit(&self) -> u64 {
-        self.limit - self.small_limit * RESERVE_FACTOR
+        self.limit - self.terms().share
     }
 
     /// Returns whether `size` more bytes fit within the shared limit. An empty cache accepts any size.
@@ -279,26 +276,15 @@ impl MessageCache {
         self.used == 0 || self.used.saturating_add(size) <= self.shared_limit()
     }
 
-    /// Returns `true` if a destination that already uses `held` bytes may allocate another `size` bytes from
-    /// the memory that is reserved for destinations with low memory usage.
-    pub(crate) fn fits_reserve(&self, held: u64, size: u64) -> bool {
-        let reserve = self.limit - self.shared_limit();
-        if held + size <= self.small_limit {
-            self.used_by_small + size <= reserve
-        } else {
-            held == 0 && size <= reserve && self.used + size <= self.limit
-        }
-    }
-
-    pub(crate) fn allowances(&self) -> &Allowances {
-        &self.allowances
-    }
-
-    /// Charges `bytes` to the allowance of `user` until the body of `message` leaves memory.
-    pub(crate) fn charge_allowance(&mut self, user: &Arc<str>, message: &MessageRef, bytes: u64) {
+    /// Keeps `debit` until the body of `message` leaves memory. Equal messages can share a body.
+    pub(crate) fn keep_debit(&mut self, message: &MessageRef, debit: &Arc<Debit>) {
         if let Some(body) = &message.body {
-            self.allowances.charge(user, Arc::as_ptr(body).addr(), bytes);
+            self.debits.entry(Arc::as_ptr(body).addr()).or_default().push(Arc::clone(debit));
         }
+    }
+
+    pub(crate) fn debit_of(&self, message: &MessageRef) -> Option<&Arc<Debit>> {
+        self.debits.get(&Arc::as_ptr(message.body.as_ref()?).addr())?.first()
     }
 
     /// Returns the number of destinations that [`Self::largest_users`] visits.
@@ -543,7 +529,9 @@ impl MessageCache {
         let Some(Body { size, content, entries, .. }) = Arc::into_inner(body) else {
             return self.remove_entries(target, 1);
         };
-        self.allowances.release(address);
+        if !self.debits.is_empty() {
+            self.debits.remove(&address);
+        }
         self.remove_entries(target, entries);
         let mut freed = size;
         if let Some(key) = content.into_inner()
@@ -563,13 +551,10 @@ impl MessageCache {
 
     fn charge(&mut self, target: Target, update: impl Fn(u64) -> u64) {
         let bytes = self.used_by_target.entry(target).or_default();
-        let (before, after) = (*bytes, update(*bytes));
-        *bytes = after;
-        if after == 0 {
+        *bytes = update(*bytes);
+        if *bytes == 0 {
             self.used_by_target.remove(&target);
         }
-        let if_small = |bytes| if bytes <= self.small_limit { bytes } else { 0 };
-        self.used_by_small = self.used_by_small - if_small(before) + if_small(after);
     }
 }
 

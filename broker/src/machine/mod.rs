@@ -6,9 +6,9 @@
 //! The machine is deterministic: it owns no thread, clock, socket or file, and it never depends on hash order.
 //! Tests can therefore replay any history of inputs and compare the effects with a reference model.
 
+mod accounts;
 mod admission;
 mod advisories;
-mod allowances;
 mod attempts;
 mod budget;
 mod cache;
@@ -28,7 +28,6 @@ mod records;
 mod scheduler;
 mod sequence_map;
 mod state;
-mod store_shares;
 mod store_writes;
 mod tasks;
 mod timers;

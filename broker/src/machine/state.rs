@@ -4,6 +4,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
 use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
 
+use super::accounts::SpaceAccount;
 use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
@@ -20,7 +21,6 @@ use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::records::Records;
 use super::scheduler::Scheduler;
-use super::store_shares::StoreShares;
 use super::store_writes::StoreWrites;
 use super::tasks::Tasks;
 use super::timers::Timers;
@@ -73,7 +73,8 @@ pub struct Machine {
     pub(super) records: Records,
     pub(super) publications: Publications,
     pub(super) admission: Admission,
-    pub(super) store_shares: StoreShares,
+    pub(super) memory_account: SpaceAccount,
+    pub(super) store_account: SpaceAccount,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
     /// `None` unless the duplicate ids are still being loaded after a restart.
@@ -92,6 +93,7 @@ impl Machine {
     /// Creates a state machine that has no destinations and has paging disabled.
     #[must_use]
     pub fn new(config: BrokerConfig) -> Self {
+        let cache = MessageCache::new(config.memory_limit);
         Self {
             context: StepContext::default(),
             timers: Timers::default(),
@@ -105,12 +107,13 @@ impl Machine {
             records: Records::default(),
             publications: Publications::default(),
             admission: Admission::new(config.send_timeout),
-            store_shares: StoreShares::new(),
+            memory_account: SpaceAccount::new(cache.terms()),
+            store_account: SpaceAccount::default(),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
             held: None,
             scheduler: Scheduler::new(&config),
-            cache: MessageCache::new(config.memory_limit),
+            cache,
             pager: Pager::new(false, &config),
             warnings: Warnings::default(),
             advisories: Advisories::default(),

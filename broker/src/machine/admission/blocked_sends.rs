@@ -9,7 +9,9 @@ use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Message, ProducerId, Timestamp};
 
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, ProducerKey, RequestId, TransactionKey, transaction_key};
+use crate::machine::ids::{
+    ConnectionKey, NO_CONNECTION, ProducerKey, RequestId, TransactionKey, transaction_key,
+};
 
 /// The origin, arrival time and deadline of a send that has not been answered yet.
 #[derive(Clone, Copy, Debug)]
@@ -38,20 +40,43 @@ pub(crate) enum Resource {
     Store,
 }
 
-/// The attributes of a send that flow control uses to decide whether to admit or block it.
+/// Where a message comes from, as far as admission is concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A client, or the broker on its behalf.
+    Producer,
+    /// A session that has unsettled deliveries, and is therefore assumed to run a handler. It may overdraw.
+    Handler,
+    /// The last delivery of a scheduled message. It replaces its job, so it needs no further space in the store.
+    Due,
+    /// An import or a copy. Only the limits of the whole broker apply.
+    Operator,
+}
+
+/// The attributes of a message that decide whether it is admitted.
 #[derive(Clone, Debug)]
 pub(crate) struct Demand {
     pub(crate) destination: Destination,
     /// The message, on which the recipients of `destination` can depend.
     pub(crate) message: Arc<Message>,
     pub(crate) size: u64,
-    /// Whether the sending session had unsettled deliveries. If so, the broker assumes that the send comes
-    /// from a running message handler.
-    pub(crate) is_from_handler: bool,
-    /// The user whose allowance the send may use, if any.
-    pub(crate) user: Option<Arc<str>>,
-    /// Whether the send must fit its user's share of a nearly full store.
-    pub(crate) needs_store_share: bool,
+    pub(crate) origin: Origin,
+    pub(crate) sender: ConnectionKey,
+    /// The user whose shares the message may use.
+    pub(crate) user: Arc<str>,
+}
+
+impl Demand {
+    /// Describes a message that the broker sends itself, on behalf of `owner` if it has one.
+    pub(crate) fn internal(
+        destination: Destination,
+        message: Arc<Message>,
+        owner: Option<&str>,
+        origin: Origin,
+    ) -> Self {
+        let (size, user) = (message.size() as u64, owner.unwrap_or_default().into());
+        Self { destination, message, size, origin, sender: NO_CONNECTION, user }
+    }
 }
 
 #[derive(Debug)]
@@ -73,7 +98,7 @@ impl BlockedSend {
 pub(crate) enum Lane {
     /// A lane shared by one user's producers of one destination. FIFO order prevents a stream of small messages
     /// from starving a large message.
-    Destination(Destination, Option<Arc<str>>),
+    Destination(Destination, Arc<str>),
     /// The lane shared by all sends that are waiting for free space in the store.
     Store,
     /// A lane for the blocked sends of a single producer. They do not wait behind the sends of other

@@ -21,7 +21,7 @@ use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Timestamp};
 
 use blocked_sends::BlockedSends;
-pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Resource, SendRequest};
+pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Origin, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
 pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey};
 pub(crate) use held_inputs::HeldInputs;
@@ -36,6 +36,7 @@ pub(crate) enum Limit {
     DestinationLength(u64),
     /// The sender's share of a nearly full store, in bytes.
     StoreShare(u64),
+    StoreFull,
 }
 
 /// The progress and findings of a *review*, which tries to admit the first send of each lane that waits for memory.
@@ -55,7 +56,7 @@ pub(crate) struct Shortage {
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
     /// The arrival number and size of each blocked send that has first claim on broker-wide memory as it is freed.
-    /// Newer sends can use only reserved memory.
+    /// Newer sends can use only the overdraft and their share.
     pub(crate) claims: BTreeMap<u64, u64>,
     /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
     /// holds the send's arrival sequence number and the limit that blocked the send.

@@ -45,8 +45,6 @@ pub(crate) struct Clients {
     with_deliveries: Vec<ConnectionKey>,
     /// The consumers whose `has_new_bodies` flag is set.
     with_new_bodies: BTreeSet<ConsumerKey>,
-    /// The name under which in-process and anonymous clients share an allowance. Unset until a user logs in.
-    unnamed_user: Option<Arc<str>>,
     /// The ledger of the users' accounts. Unset until a user logs in.
     ledger: Option<Ledger>,
 }
@@ -80,7 +78,6 @@ impl Clients {
         connected_at: Timestamp,
     ) {
         if peer.as_deref().is_some_and(|peer| peer.verified_user.is_some()) {
-            self.unnamed_user.get_or_insert_with(|| Arc::from(""));
             self.ledger = peer.as_deref().and_then(|peer| peer.account.as_ref()?.ledger()).cloned();
         }
         let store_id = match peer.as_deref() {
@@ -125,10 +122,9 @@ impl Clients {
         self.ledger.as_ref()
     }
 
-    /// Returns the user whose allowance a connection's sends may use, or `None` on a broker without users.
-    pub(crate) fn allowance_user(&self, key: ConnectionKey) -> Option<Arc<str>> {
-        let unnamed = self.unnamed_user.as_ref()?;
-        Some(Arc::clone(self.peer(key).and_then(|peer| peer.verified_user.as_ref()).unwrap_or(unnamed)))
+    /// Returns the user whose shares a connection's sends use. The name is empty unless the client has logged in.
+    pub(crate) fn user(&self, key: ConnectionKey) -> Arc<str> {
+        self.peer(key).and_then(|peer| peer.verified_user.clone()).unwrap_or_default()
     }
 
     /// Charges a remote connection for one object whose variable parts occupy `bytes`.

@@ -14,7 +14,7 @@ use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, 
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
-use crate::machine::admission::{Claim, DuplicateKey};
+use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -125,9 +125,7 @@ impl Machine {
             {
                 job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.wall());
             }
-            if !self.has_space_for_copy(&message) {
-                // Free memory for the caller's next attempt.
-                self.spill_excess(Some(message.size() as u64));
+            if !self.admit_copy(&destination, &message) {
                 break;
             }
             let message = self.cache.insert(message, target);
@@ -216,7 +214,9 @@ impl Machine {
         edited: Arc<Message>,
     ) -> Result<(), ProviderError> {
         self.check_send_cost(&edited)?;
-        if !self.has_space_for_copy(&edited) {
+        if let Some(holder) = self.queue_of(&source).map(|queue| queue.destination().clone())
+            && !self.admit_copy(&holder, &edited)
+        {
             self.transfers.count(request, |counts| (counts.matched, counts.rejected_full) = (1, 1));
             return Ok(());
         }
@@ -293,17 +293,21 @@ impl Machine {
         if retry_queue.is_none() && !destination.is_some_and(has_recipients) {
             return self.transfers.count(request, |counts| counts.without_destination += 1);
         }
+        let (message, ticket) = (Arc::new(message), self.ticket_of(at));
         let (source, reason) = match action {
-            AdminAction::Copy(_) if self.has_space_for_copy(&message) => (None, EnqueueReason::Copied),
+            AdminAction::Copy(to) if self.admit_copy(to, &message) => (None, EnqueueReason::Copied),
             AdminAction::Copy(_) => return self.transfers.count(request, |counts| counts.rejected_full += 1),
             _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
         };
         let removal = source.as_ref().and_then(|source| source.store_operation());
         let routed = match retry_queue {
-            Some(queue) => Some(self.route(Arc::new(message), queue, NO_CONNECTION)),
-            None => self.route_send(Arc::new(message), NO_CONNECTION),
+            Some(queue) => Some(self.route(message, queue, NO_CONNECTION)),
+            None => self.route_send(message, NO_CONNECTION),
         };
-        let Some(routed) = routed.expected() else { return };
+        let Some(mut routed) = routed.expected() else { return };
+        if source.is_some() {
+            self.charge(ticket, &mut routed);
+        }
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
             self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });
@@ -317,13 +321,10 @@ impl Machine {
         }
     }
 
-    fn has_space_for_copy(&mut self, message: &Message) -> bool {
-        if self.is_store_full_for(NO_CONNECTION, message) {
-            return false;
-        }
-        let size = message.size() as u64;
-        self.page_out_for(size);
-        self.cache.fits(size)
+    /// Admits an operator's message for `destination`. It uses nobody's share, so its ticket is empty.
+    fn admit_copy(&mut self, destination: &Destination, message: &Arc<Message>) -> bool {
+        let demand = Demand::internal(destination.clone(), Arc::clone(message), None, Origin::Operator);
+        self.admit_internal(&demand).is_ok()
     }
 
     pub(super) fn complete_admin_transfer(

@@ -95,7 +95,7 @@ impl Machine {
         message.headers_mut().expiration =
             queue.policy().dead_letter_expiration.map(|time| self.context.wall().saturating_add(time));
         let is_stored = queue.stores(entry.message());
-        let store_charge = queue.store_charge(at.position).cloned();
+        let ticket = self.ticket_of(at);
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
         message.headers_mut().destination = Some(dlq);
         let reason = if failure.is_some() { RemoveReason::DeadLettered } else { RemoveReason::Expired };
@@ -110,7 +110,8 @@ impl Machine {
         if failure.is_some() {
             self.context.effects().dead_letters.push(Arc::clone(&message));
         }
-        let routed = RoutedMessage { store_charge, ..self.route(message, target, NO_CONNECTION) };
+        let mut routed = self.route(message, target, NO_CONNECTION);
+        self.charge(ticket, &mut routed);
         self.store_dead_letter(routed, source);
     }
 

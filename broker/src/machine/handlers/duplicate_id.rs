@@ -12,6 +12,7 @@ use corriere_core::{DiscardReason, Message, Timestamp};
 use corriere_store::StoredId;
 use corriere_store::producers::send_id;
 
+use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
@@ -62,13 +63,13 @@ impl Machine {
 
     /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
     /// that later sends with the same id are detected.
-    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage) {
+    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
         let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else {
-            return self.accept_send(request, send);
+            return self.accept_send(request, send, ticket);
         };
         let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
         let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
-        self.accept_send(request, send);
+        self.accept_send(request, send, ticket);
         let mut record = None;
         if let Some((operations, waiters)) = self.writes.append_since(mark) {
             let stored = self.cache.next_id();

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
-use corriere_core::{Destination, Message};
 
 use crate::internal::public_name;
-use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
+use crate::machine::accounts::Ticket;
+use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Origin, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, Target, TransactionKey};
+use crate::machine::ids::TransactionKey;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
@@ -22,52 +23,42 @@ const REPORTED_DESTINATIONS: usize = 3;
 const REVIEW_DIVISOR: u64 = 8;
 
 impl Machine {
-    /// Returns the resource that a new send must wait for, if any.
-    pub(super) fn missing_resource(&mut self, request: &SendRequest, send: &SendMessage) -> Option<Resource> {
+    /// Admits a new send unless it would overtake a blocked one. Otherwise returns the resource that it must wait for.
+    pub(super) fn admit_send(
+        &mut self,
+        request: &SendRequest,
+        send: &SendMessage,
+    ) -> Result<Ticket, Resource> {
         if self.admission.is_producer_blocked(request, Resource::Store)
             || self.is_store_full_for(request.connection, &send.message)
         {
-            return Some(Resource::Store);
+            return Err(Resource::Store);
         }
-        if self.must_wait_for_memory(request, send) {
-            return Some(Resource::Memory);
+        if self.is_unconstrained(send.message.size() as u64) {
+            return Ok(Ticket::default());
         }
-        None
-    }
-
-    pub(super) fn is_store_full_for(&self, sender: ConnectionKey, message: &Message) -> bool {
-        self.admission.store_full_reason().is_some() && self.needs_store(sender, message)
-    }
-
-    /// Tries to make room for a new send by paging out messages, or by dropping messages if the destination's
-    /// policy allows. Returns `true` if the send must still block.
-    fn must_wait_for_memory(&mut self, request: &SendRequest, send: &SendMessage) -> bool {
-        if self.admission.memory_waiters().is_empty()
-            && !self.destinations.has_send_limits()
-            && !self.store_shares.is_enforced()
-            && self.cache.fits(send.message.size() as u64)
-        {
-            return false;
-        }
-        let Some(demand) = self.demand(request, send) else { return false };
+        let Some(demand) = self.demand(request, send) else { return Ok(Ticket::default()) };
         if self.admission.is_producer_blocked(request, Resource::Memory)
             || self.admission.memory_waiters().contains_lane(&self.lane(request, &demand))
         {
-            return true;
+            return Err(Resource::Memory);
         }
         let is_memory_claimed = self.admission.shortage().claim_before(request.number).is_some();
-        self.reached_limit(&demand, is_memory_claimed).is_some_and(|limit| !self.evict_for(&demand, limit))
+        match self.admit(&demand, is_memory_claimed) {
+            Ok(ticket) => Ok(ticket),
+            Err(limit) => self.evict_for(&demand, limit).ok_or(Resource::Memory),
+        }
     }
 
     fn demand(&self, request: &SendRequest, send: &SendMessage) -> Option<Demand> {
+        let is_from_handler = self.clients.session_has_unacked(request.producer_key());
         Some(Demand {
             destination: send.message.headers().destination.clone().expected()?,
             message: Arc::clone(&send.message),
             size: send.message.size() as u64,
-            is_from_handler: self.clients.session_has_unacked(request.producer_key()),
-            user: self.clients.allowance_user(request.connection),
-            needs_store_share: self.store_shares.is_enforced()
-                && self.needs_store(request.connection, &send.message),
+            origin: if is_from_handler { Origin::Handler } else { Origin::Producer },
+            sender: request.connection,
+            user: self.clients.user(request.connection),
         })
     }
 
@@ -76,7 +67,7 @@ impl Machine {
     /// A send from a message handler uses its producer's private lane, so that it is not stuck behind other
     /// producers. An oversized send also uses the private lane, so that it does not hold up other producers.
     fn lane(&self, request: &SendRequest, demand: &Demand) -> Lane {
-        if demand.is_from_handler || demand.size > self.cache.shared_limit() {
+        if demand.origin == Origin::Handler || demand.size > self.cache.shared_limit() {
             Lane::Producer(request.producer_key())
         } else {
             Lane::Destination(demand.destination.clone(), demand.user.clone())
@@ -121,13 +112,14 @@ impl Machine {
             return;
         }
         loop {
-            while let Some(blocked) = self.pop_memory_waiter() {
-                self.admit(blocked);
+            while let Some((blocked, ticket)) = self.pop_memory_waiter() {
+                self.accept_blocked(blocked, ticket);
             }
             let Some(blocked) = self.admission.pop_store_waiter() else { return };
             self.charge_store_check(&blocked.send.message);
             if self.find_original(blocked.request.connection, &blocked.send.message).is_some() {
-                self.admit(blocked);
+                // A duplicate takes no space.
+                self.accept_blocked(blocked, Ticket::default());
             } else {
                 self.wait_for_memory(blocked);
             }
@@ -139,7 +131,7 @@ impl Machine {
 
     /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each [`Lane`] is
     /// considered. Records in the `Shortage` why the older ones do not fit.
-    fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
+    fn pop_memory_waiter(&mut self) -> Option<(BlockedSend, Ticket)> {
         if self.admission.memory_waiters().is_empty()
             || self.tasks.contains(Task::Admit)
             || self.tasks.contains(Task::BlockOnStore)
@@ -159,13 +151,14 @@ impl Machine {
             }
             self.context.budget().charge(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
-            let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
+            let limit = match self.admit(&demand, is_memory_claimed) {
                 // An older send that is leaving the store's wait queue goes first.
-                if self.admission.next_store_waiter().is_some_and(|older| older < number) {
+                Ok(_) if self.admission.next_store_waiter().is_some_and(|older| older < number) => {
                     self.admission.recheck();
                     return None;
                 }
-                return self.admission.remove(number);
+                Ok(ticket) => return Some((self.admission.remove(number)?, ticket)),
+                Err(limit) => limit,
             };
             // One expensive send must not take the budget from the dispatch that would make room for it.
             self.context.budget().cap_at_part(REVIEW_DIVISOR);
@@ -186,10 +179,10 @@ impl Machine {
         None
     }
 
-    pub(super) fn admit(&mut self, blocked: BlockedSend) {
+    pub(super) fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
         let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
-            self.accept_original(blocked.request, blocked.send);
+            self.accept_original(blocked.request, blocked.send, ticket);
         }
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);
@@ -239,7 +232,7 @@ impl Machine {
         let message_id = headers.message_id.as_ref().map_or_else(String::new, ToString::to_string);
         let destination = public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
-        let error = match (resource, self.reached_limit(&blocked.demand, true)) {
+        let error = match (resource, self.admit(&blocked.demand, true).err()) {
             (Resource::Store, _) => {
                 let reason = self
                     .admission
@@ -300,19 +293,6 @@ impl Machine {
                 self.wait_for_store(blocked);
             }
         }
-    }
-
-    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
-    fn charge_store_check(&mut self, message: &Message) {
-        let Some(to) = &message.headers().destination else { return };
-        let cost_of = |recipient: Destination| match self.destinations.find(&recipient) {
-            Some(Target::Topic(topic)) => {
-                ADMISSION_COST + self.destinations.durable_cost(topic, message.header_size())
-            }
-            _ => ADMISSION_COST,
-        };
-        let cost: u64 = self.destinations.recipients(to).map(cost_of).sum();
-        self.context.budget().charge(cost);
     }
 
     /// Blocks a send that the store rejected for lack of space, so that the send is retried later. The send

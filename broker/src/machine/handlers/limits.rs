@@ -1,26 +1,24 @@
-//! Checks sends against the memory and destination limits, and applies the [`FullPolicy`] when a limit is
-//! reached.
+//! Admission: the one check that every new message passes, and the [`FullPolicy`] for those that do not fit.
 //!
-//! Sends are admitted in arrival order while memory is free. There are three exceptions:
+//! - A message is admitted while it fits the *limits* of the store, of its destinations and of memory.
+//! - A message that a consumer is waiting for may *overdraw*, up to twice a limit. Above all, this is a handler's
+//!   send: the handler acknowledges its input only afterwards, so blocking it could deadlock.
+//! - While memory or the store is short, each user has a guaranteed *share*. See `machine/accounts.rs`.
 //!
-//! - The *reserve* is the part of the limit that only destinations with low memory usage may use, so that a
-//!   full destination does not block the others.
-//! - The *overdraft* lets a send that a consumer is waiting for use up to twice a limit. Above all, this is a
-//!   handler's send: the handler acknowledges its input only afterwards, so blocking it could deadlock.
-//! - Each user has an *allowance* for sends to destinations that hold little. It does not depend on how much memory is
-//!   in use, because one user can take all of the reserve and the overdraft.
+//! A dead letter or a moved message was admitted before. It keeps what it owes ([`Machine::ticket_of`]), and never waits.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Event, ProviderError};
-use corriere_core::{Destination, DiscardReason};
+use corriere_core::{Destination, DiscardReason, Message};
 
 use super::transaction::rolled_back;
 use crate::internal::public_name;
-use crate::machine::admission::{Demand, Limit};
+use crate::machine::accounts::{OVERDRAFT_FACTOR, Ticket, overdraft_ceiling};
+use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
-use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage};
+use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage, SHARE_DIVISOR};
 use crate::machine::clients::Consumer;
 use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
@@ -31,10 +29,117 @@ use crate::machine::tasks::Task;
 use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
 
-/// The multiple of a limit that the overdraft can reach.
-const OVERDRAFT_FACTOR: u64 = 2;
-
 impl Machine {
+    /// Decides whether the broker has room for a message, and pages out others to make some. Returns the ticket for
+    /// [`Self::charge`], or the limit that the message must wait for.
+    ///
+    /// If `is_memory_claimed` is set, an older blocked send has priority for the free memory, so this message can use
+    /// only the overdraft and its user's share.
+    pub(super) fn admit(&mut self, whole: &Demand, is_memory_claimed: bool) -> Result<Ticket, Limit> {
+        if whole.origin == Origin::Operator {
+            self.page_out_for(whole.size);
+            return if self.cache.fits(whole.size) {
+                Ok(Ticket::default())
+            } else {
+                Err(Limit::BrokerMemory)
+            };
+        }
+        let store_payer = self.check_store_share(whole)?;
+        let demand = &self.deciding_demand(whole);
+        let target = self.destinations.find(&demand.destination);
+        if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
+            return Err(limit);
+        }
+        self.page_out_for(demand.size);
+        let ticket = Ticket { store_payer, ..Ticket::default() };
+        if (!is_memory_claimed && self.cache.fits(demand.size)) || self.fits_overdraft(demand, target) {
+            return Ok(ticket);
+        }
+        let held = target.map_or(0, |target| self.cache.used_by(target));
+        if let Some(bytes) = self.memory_share_for(whole, held) {
+            return Ok(Ticket { memory: Some(self.memory_account.debit(&whole.user, bytes)), ..ticket });
+        }
+        if demand.origin == Origin::Handler || self.cache.used() + demand.size > self.cache.limit() {
+            // Consumers never wait for memory, so what they have prefetched can take the overdraft.
+            self.release_prefetched();
+        }
+        Err(Limit::BrokerMemory)
+    }
+
+    /// Returns whether [`Self::admit`] has nothing to check or charge for any message of `size` bytes.
+    pub(super) fn is_unconstrained(&self, size: u64) -> bool {
+        self.admission.memory_waiters().is_empty()
+            && !self.destinations.has_send_limits()
+            && self.store_account.share().is_none()
+            && self.cache.fits(size)
+    }
+
+    /// Admits a message that has no client to block. If it does not fit, starts to make room for the caller's next attempt.
+    pub(super) fn admit_internal(&mut self, demand: &Demand) -> Result<Ticket, Limit> {
+        if demand.origin != Origin::Due && self.is_store_full_for(demand.sender, &demand.message) {
+            return Err(Limit::StoreFull);
+        }
+        let limit = match self.admit(demand, false) {
+            Ok(ticket) => return Ok(ticket),
+            Err(limit) => limit,
+        };
+        if demand.origin != Origin::Operator
+            && let Some(ticket) = self.evict_for(demand, limit)
+        {
+            return Ok(ticket);
+        }
+        self.spill_excess(Some(demand.size));
+        Err(limit)
+    }
+
+    /// Warns that a message of the broker's own must wait for `limit`, unless a write is about to make room.
+    pub(super) fn warn_waiting(&mut self, demand: &Demand, limit: Limit, action: &str) {
+        if self.due_policy(demand, limit).is_some() {
+            self.warn_full(&demand.destination, limit, action);
+        }
+    }
+
+    /// Returns what the queued message `at` owes, for the message that replaces it.
+    pub(super) fn ticket_of(&self, at: EntryKey) -> Ticket {
+        Ticket {
+            memory: self.destinations.entry(at).and_then(|it| self.cache.debit_of(it.message())).cloned(),
+            store: self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)).cloned(),
+            store_payer: None,
+        }
+    }
+
+    /// Attaches what an admitted message owes to the message.
+    pub(super) fn charge(&mut self, ticket: Ticket, routed: &mut RoutedMessage) {
+        if let Some(debit) = ticket.memory {
+            for part in std::iter::once(&*routed).chain(&routed.forwards) {
+                self.cache.keep_debit(&part.message, &debit);
+            }
+        }
+        if let Some(debit) = ticket.store {
+            routed.set_store_charge(Some(&debit));
+        }
+        if let Some(user) = ticket.store_payer {
+            self.charge_store_share(&user, routed);
+        }
+    }
+
+    pub(super) fn is_store_full_for(&self, sender: ConnectionKey, message: &Message) -> bool {
+        self.admission.store_full_reason().is_some() && self.needs_store(sender, message)
+    }
+
+    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
+    pub(super) fn charge_store_check(&mut self, message: &Message) {
+        let Some(to) = &message.headers().destination else { return };
+        let cost_of = |recipient: Destination| match self.destinations.find(&recipient) {
+            Some(Target::Topic(topic)) => {
+                ADMISSION_COST + self.destinations.durable_cost(topic, message.header_size())
+            }
+            _ => ADMISSION_COST,
+        };
+        let cost: u64 = self.destinations.recipients(to).map(cost_of).sum();
+        self.context.budget().charge(cost);
+    }
+
     /// Chooses the one destination whose limits decide whether a send is admitted, and returns the part of
     /// `demand` that applies to it.
     ///
@@ -79,44 +184,34 @@ impl Machine {
         parts
     }
 
-    /// Pages out messages to make room for a send. Returns the limit that still blocks the send, or `None` if
-    /// the send fits.
-    ///
-    /// If `is_memory_claimed` is set, an older blocked send has priority for the shared memory, so this send
-    /// can use only the reserve, the overdraft and its allowance.
-    pub(super) fn reached_limit(&mut self, whole: &Demand, is_memory_claimed: bool) -> Option<Limit> {
-        if let Some(limit) = self.reached_store_share(whole) {
-            return Some(limit);
-        }
-        let demand = &self.deciding_demand(whole);
-        let target = self.destinations.find(&demand.destination);
-        if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
-            return Some(limit);
-        }
-        self.page_out_for(demand.size);
-        let exceeds_limit = self.cache.used() + demand.size > self.cache.limit();
-        if (exceeds_limit || demand.is_from_handler) && !self.fits_reserve_or_overdraft(demand, target) {
-            // Consumers never wait for memory, so what they have prefetched can take the reserve and the overdraft.
-            self.release_prefetched();
-        }
-        let fits = (!is_memory_claimed && self.cache.fits(demand.size))
-            || self.fits_reserve_or_overdraft(demand, target)
-            || self.fits_allowance(whole, target);
-        (!fits).then_some(Limit::BrokerMemory)
-    }
-
     /// Returns the size of a share of the store if a send does not fit its user's share without the overdraft.
     pub(super) fn exceeded_store_share(&self, demand: &Demand) -> Option<u64> {
-        if !demand.needs_store_share {
-            return None;
+        let user = self.store_payer(demand)?;
+        if demand.size + ENTRY_BYTES > self.store_account.remaining(&user) {
+            self.store_account.share()
+        } else {
+            None
         }
-        self.store_shares.exceeded(demand.user.as_deref(), demand.size + ENTRY_BYTES)
+    }
+
+    /// Returns the user whose share of the store a message needs, if the store is short.
+    fn store_payer(&self, demand: &Demand) -> Option<Arc<str>> {
+        let pays = self.store_account.share().is_some()
+            && demand.origin != Origin::Due
+            && self.needs_store(demand.sender, &demand.message);
+        pays.then(|| Arc::clone(&demand.user))
     }
 
     /// Checks a send against its user's share of the store, with the same overdraft as for memory.
-    fn reached_store_share(&mut self, demand: &Demand) -> Option<Limit> {
-        let share = self.exceeded_store_share(demand)?;
+    /// Returns the user who pays, if any.
+    fn check_store_share(&mut self, demand: &Demand) -> Result<Option<Arc<str>>, Limit> {
+        let Some(share) = self.store_account.share() else { return Ok(None) };
+        self.charge_store_check(&demand.message);
+        let Some(user) = self.store_payer(demand) else { return Ok(None) };
         let bytes = demand.size + ENTRY_BYTES;
+        if bytes <= self.store_account.remaining(&user) {
+            return Ok(Some(user));
+        }
         let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
         for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
             cost += ADMISSION_COST;
@@ -127,21 +222,21 @@ impl Machine {
             cost += VISIT_COST * self.destinations.queue_count(target);
         }
         self.context.budget().charge(cost);
-        let is_awaited = demand.is_from_handler || (held == 0 && has_idle_consumer);
-        let needed = self.store_shares.used(demand.user.as_deref()) + bytes;
+        let is_awaited = demand.origin == Origin::Handler || (held == 0 && has_idle_consumer);
+        let needed = self.store_account.used(&user) + bytes;
         if is_awaited && needed <= overdraft_ceiling(share, held) {
-            return None;
+            return Ok(Some(user));
         }
-        Some(Limit::StoreShare(share))
+        Err(Limit::StoreShare(share))
     }
 
-    /// Charges an accepted message to the share of `user`. Call this only while the store is nearly full.
-    pub(super) fn charge_store_share(&self, user: Option<&str>, routed: &mut RoutedMessage) {
+    /// Charges the stored copies of a message to the share of `user`.
+    pub(super) fn charge_store_share(&self, user: &Arc<str>, routed: &mut RoutedMessage) {
         let parts = std::iter::once(&*routed).chain(&routed.forwards);
         let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
         if copies > 0 {
             let bytes = routed.message.size() + ENTRY_BYTES * copies;
-            routed.set_store_charge(Some(&self.store_shares.charge(user, bytes)));
+            routed.set_store_charge(Some(&self.store_account.debit(user, bytes)));
         }
     }
 
@@ -152,12 +247,12 @@ impl Machine {
         {
             let length =
                 self.destinations.queues_of(target).map(|it| it.backlog().deliverable()).max().unwrap_or(0);
-            if length + self.destinations.incoming(target) >= allowance(limit, demand, limits.full_policy) {
+            if length + self.destinations.incoming(target) >= usable_part(limit, demand, limits.full_policy) {
                 return Some(Limit::DestinationLength(limit));
             }
         }
         let limit = limits.memory_limit?;
-        let mut allowed = allowance(limit, demand, limits.full_policy);
+        let mut allowed = usable_part(limit, demand, limits.full_policy);
         if allowed > limit {
             // The last regular send can exceed the limit by one message, which must not use up the overdraft.
             allowed = allowed.saturating_add(demand.size);
@@ -170,50 +265,31 @@ impl Machine {
         None
     }
 
-    fn fits_reserve_or_overdraft(&self, demand: &Demand, target: Option<Target>) -> bool {
-        let held = target.map_or(0, |target| self.cache.used_by(target));
-        if self.cache.fits_reserve(held, demand.size) {
+    fn fits_overdraft(&self, demand: &Demand, target: Option<Target>) -> bool {
+        // Without paging, only its last delivery frees the memory of a job.
+        if demand.origin == Origin::Due && !self.pager.is_enabled() {
             return true;
         }
-        let is_awaited =
-            demand.is_from_handler || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
+        let held = target.map_or(0, |target| self.cache.used_by(target));
+        let is_awaited = demand.origin == Origin::Handler
+            || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
         is_awaited && self.cache.used() + demand.size <= overdraft_ceiling(self.cache.limit(), held)
     }
 
-    /// Returns whether a send fits its user's allowance. `deciding` is the recipient that uses the most memory.
-    fn fits_allowance(&self, demand: &Demand, deciding: Option<Target>) -> bool {
-        let Some(user) = &demand.user else { return false };
-        let allowances = self.cache.allowances();
-        // A full destination must not take the allowance from its user's other destinations.
-        if deciding.map_or(0, |it| self.cache.used_by(it)) + demand.size > allowances.bytes_per_user() {
-            return false;
+    /// Returns the bytes that a message would take from its user's share of memory, or `None` if it does not fit. The
+    /// fullest of its recipients holds `held` bytes.
+    fn memory_share_for(&self, demand: &Demand, held: u64) -> Option<u64> {
+        // A full destination must not take the share from its user's other destinations.
+        if held > 0 && held + demand.size > self.memory_account.share()? / SHARE_DIVISOR {
+            return None;
         }
-        let (remaining, mut needed) = (allowances.remaining(user), 0);
+        // Every subscription counts, because the selectors may be evaluated only in a later step.
+        let mut entries = 0_u64;
         for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
-            needed += self.allowance_bytes(self.destinations.find(&recipient), demand.size);
-            if needed > remaining {
-                return false;
-            }
+            entries += self.destinations.find(&recipient).map_or(1, |it| self.destinations.queue_count(it));
         }
-        true
-    }
-
-    /// Charges an accepted message to its sender's allowance, if memory is short.
-    pub(super) fn charge_allowance(&mut self, sender: ConnectionKey, routed: &RoutedMessage) {
-        if self.cache.used() <= self.cache.shared_limit() && self.admission.memory_waiters().is_empty() {
-            return;
-        }
-        let Some(user) = self.clients.allowance_user(sender) else { return };
-        for part in std::iter::once(routed).chain(&routed.forwards) {
-            let bytes = self.allowance_bytes(Some(part.target), part.message.size());
-            self.cache.charge_allowance(&user, &part.message, bytes);
-        }
-    }
-
-    /// Returns what a message of `size` bytes takes from an allowance for one destination. Every subscription counts,
-    /// because the selectors may be evaluated only in a later step.
-    fn allowance_bytes(&self, target: Option<Target>, size: u64) -> u64 {
-        size + ENTRY_BYTES * target.map_or(1, |it| self.destinations.queue_count(it))
+        let bytes = demand.size + ENTRY_BYTES * entries.saturating_sub(1);
+        (bytes <= self.memory_account.remaining(&demand.user)).then_some(bytes)
     }
 
     fn has_idle_consumer(&self, target: Target) -> bool {
@@ -234,13 +310,13 @@ impl Machine {
         let key = blocked.transaction()?;
         let sends = self.transactions.get(&key)?.sends();
         let target = self.destinations.find(&demand.destination);
-        let allowed = |limit| allowance(limit, demand, policy);
+        let allowed = |limit| usable_part(limit, demand, policy);
         // Topic messages can leave memory once a later step has chosen their subscribers.
         let is_binding = self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
         let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
         let is_filled = match limit {
             Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
-            Limit::StoreShare(_) => false,
+            Limit::StoreShare(_) | Limit::StoreFull => false,
             _ if can_free_memory => false,
             Limit::DestinationMemory(limit) => sends.holds_bytes_for(target?, allowed(limit)),
             Limit::BrokerMemory => {
@@ -281,7 +357,7 @@ impl Machine {
             let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
             if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
                 && (self.tasks.contains(Task::Admit) || self.tasks.contains(Task::UnblockFromStore))
-                && self.reached_limit(&whole, is_memory_claimed) != Some(limit)
+                && self.admit(&whole, is_memory_claimed).err() != Some(limit)
             {
                 self.admission.recheck();
                 continue;
@@ -297,13 +373,15 @@ impl Machine {
                     }
                     return true;
                 }
-                Some(FullPolicy::DropOldest) if self.evict_for(&whole, limit) => {
-                    if let Some(blocked) = self.admission.remove(number) {
-                        self.admit(blocked);
+                Some(policy) => {
+                    if policy == FullPolicy::DropOldest
+                        && let Some(ticket) = self.evict_for(&whole, limit)
+                    {
+                        if let Some(blocked) = self.admission.remove(number) {
+                            self.accept_blocked(blocked, ticket);
+                        }
+                        return true;
                     }
-                    return true;
-                }
-                Some(_) => {
                     if let Some(error) = self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
                     {
                         self.warn_full(&demand.destination, limit, "rejecting a transaction");
@@ -331,19 +409,19 @@ impl Machine {
             Limit::DestinationMemory(_) => is_storing || (is_spilling && policy == FullPolicy::Block),
             Limit::DestinationLength(_) => false,
             // As with a full store, the destination's policy does not apply.
-            Limit::StoreShare(_) => return Some(FullPolicy::Block),
+            Limit::StoreShare(_) | Limit::StoreFull => return Some(FullPolicy::Block),
         };
         (!is_transient).then_some(policy)
     }
 
-    /// Drops messages to free memory for a send, if the full policy is `DropOldest`. Returns `true` if enough
+    /// Drops messages to free memory for a send, if the full policy is `DropOldest`. Returns its ticket if enough
     /// memory was freed.
     ///
-    /// The caller must then admit the send at once, so that other blocked sends do not take that memory.
-    pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> bool {
+    /// The caller must then accept the send at once, so that other blocked sends do not take that memory.
+    pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> Option<Ticket> {
         let (deciding, used_before) = (self.deciding_demand(demand), self.cache.used());
         if !self.evict_from_recipient(&deciding, limit) {
-            return false;
+            return None;
         }
         let mut others = self.split_demand(demand);
         others.retain(|it| it.destination != deciding.destination);
@@ -352,7 +430,7 @@ impl Machine {
             let target = self.destinations.find(&part.destination);
             if let Some(limit) = target.and_then(|target| self.reached_destination_limit(&part, target)) {
                 if !self.evict_from_recipient(&part, limit) {
-                    return false;
+                    return None;
                 }
             } else if limit == Limit::BrokerMemory
                 && !self.cache.fits(needed)
@@ -362,7 +440,11 @@ impl Machine {
                 self.evict_from_recipient(&part, limit);
             }
         }
-        true
+        // Freeing as much as the message needs is enough, even if the limit is still exceeded.
+        match self.admit(demand, false) {
+            Ok(ticket) => Some(ticket),
+            Err(_) => Some(Ticket { store_payer: self.store_payer(demand), ..Ticket::default() }),
+        }
     }
 
     fn evict_from_recipient(&mut self, demand: &Demand, limit: Limit) -> bool {
@@ -387,13 +469,14 @@ impl Machine {
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
         let own_limit = self.destinations.limits(&demand.destination, Some(target)).memory_limit;
-        let (held, has_reserve) =
-            (self.cache.used_by(target), self.fits_reserve_or_overdraft(demand, Some(target)));
+        let held = self.cache.used_by(target);
+        let has_room =
+            self.fits_overdraft(demand, Some(target)) || self.memory_share_for(demand, held).is_some();
         let fits_after = |freed: u64| {
             own_limit.is_none_or(|limit| held.saturating_sub(freed) < limit)
-                && (has_reserve
+                && (has_room
                     || self.cache.fits(demand.size - freed)
-                    || (freed == held && self.cache.fits_reserve(0, demand.size)))
+                    || (freed == held && self.memory_share_for(demand, 0).is_some()))
         };
         let queues =
             self.destinations.queues_of(target).filter(|it| !self.destinations.is_being_replaced(it.key()));
@@ -481,6 +564,7 @@ impl Machine {
             Limit::DestinationLength(count) => {
                 return format!("the policy's `max_messages` is reached ({count})");
             }
+            Limit::StoreFull => return "the store is full (`broker.store.store_limit`)".to_owned(),
             Limit::StoreShare(bytes) => {
                 return format!(
                     "`broker.store.store_limit` is nearly reached, and the sender's share of the rest ({bytes} bytes) \
@@ -567,17 +651,9 @@ impl Machine {
     }
 }
 
-/// Returns the usage of a shared `limit` up to which the overdraft admits sends to a destination that has `held` of it.
-///
-/// A destination leaves as much of the overdraft unused as it holds, so the next stage of a pipeline finds room. The
-/// cap leaves some overdraft to a handler that sends to its own, full queue.
-fn overdraft_ceiling(limit: u64, held: u64) -> u64 {
-    limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2)
-}
-
 /// Returns how much of a destination's `limit` a send may use. Only a policy that blocks needs an overdraft.
-fn allowance(limit: u64, demand: &Demand, policy: FullPolicy) -> u64 {
-    if demand.is_from_handler && policy == FullPolicy::Block {
+fn usable_part(limit: u64, demand: &Demand, policy: FullPolicy) -> u64 {
+    if demand.origin == Origin::Handler && policy == FullPolicy::Block {
         limit.saturating_mul(OVERDRAFT_FACTOR)
     } else {
         limit

@@ -4,6 +4,7 @@
 //! copies together with the new position, so a crash neither loses nor repeats one. Every filter has its own write in
 //! flight, so that a short replay precedes the persistent messages that are sent after the filter was bound.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{DiscardReason, Message};
@@ -56,7 +57,7 @@ impl Machine {
         let Some(connection) = mailbox.connection else { return };
         // Taking the map also frees its memory once it is empty.
         let (queue, mut replays) = (mailbox.queue, std::mem::take(&mut mailbox.replays));
-        let user = self.clients.allowance_user(connection);
+        let user = self.clients.user(connection);
         let mut delay = STEP_INTERVAL;
         while let Some((filter_id, replay)) = replays.pop_first() {
             let limit = self.replay_limit(queue);
@@ -65,12 +66,12 @@ impl Machine {
                 delay = RETRY_DELAY;
                 break;
             }
-            let store_bytes = self.store_room_for_replay(user.as_deref(), limit);
+            let store_bytes = self.store_room_for_replay(&user, limit);
             let batch = self.retained.continue_replay(&replay, store_bytes);
             self.context.budget().charge(batch.cost());
             let is_blocked = batch.is_blocked;
             if replay.is_stored && (!batch.messages.is_empty() || batch.rest.is_none()) {
-                self.write_replay(number, filter_id, replay, batch, user.as_deref());
+                self.write_replay(number, filter_id, replay, batch, &user);
             } else {
                 for (_, message) in batch.messages {
                     self.enqueue_retained(queue, message);
@@ -104,11 +105,11 @@ impl Machine {
     }
 
     /// Stored copies can be paged out, so without `limit` a user who may only read could fill the disk by subscribing.
-    fn store_room_for_replay(&self, user: Option<&str>, limit: u64) -> u64 {
+    fn store_room_for_replay(&self, user: &str, limit: u64) -> u64 {
         if self.admission.store_full_reason().is_some() {
             return 0;
         }
-        limit.saturating_sub(self.store_shares.used(user)).min(self.store_shares.remaining(user))
+        limit.saturating_sub(self.store_account.used(user)).min(self.store_account.remaining(user))
     }
 
     fn schedule_replays(&mut self, number: u64, delay: Duration) {
@@ -128,7 +129,7 @@ impl Machine {
         filter_id: u64,
         start: Replay,
         batch: ReplayBatch,
-        user: Option<&str>,
+        user: &Arc<str>,
     ) {
         let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return };
         let queue = mailbox.queue;

@@ -21,9 +21,9 @@ use corriere_store::{
 
 use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
-use crate::machine::admission::{Demand, Limit};
+use crate::machine::accounts::Ticket;
+use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{COPY_COST, CRON_COST, MAX_ATOMIC_COST};
-use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
@@ -288,27 +288,27 @@ impl Machine {
             return false;
         }
         // The last delivery replaces its job in the store, but each earlier one is a further message.
-        let needs_store_share =
-            next.is_some() && self.store_shares.is_enforced() && self.needs_store(NO_CONNECTION, &message);
-        if needs_store_share
-            && let Some(share) =
-                self.store_shares.exceeded(job::owner(job), message.size() as u64 + ENTRY_BYTES)
-        {
-            self.warn_full(target, Limit::StoreShare(share), "scheduled messages are waiting");
-            // The job steps aside, because the jobs behind it may belong to other users.
-            self.postpone_job(at, now.saturating_add(RETRY_DELAY), 0);
-            return true;
-        }
-        if !self.make_space_for_firing(&message, target, next.is_none()) {
-            return false;
-        }
+        let origin = if next.is_some() { Origin::Producer } else { Origin::Due };
+        let demand = Demand::internal(target.clone(), Arc::clone(&message), job::owner(job), origin);
+        let ticket = match self.admit_internal(&demand) {
+            Ok(ticket) if next.is_some() => ticket,
+            Ok(ticket) => {
+                let owed = self.ticket_of(at);
+                Ticket { memory: ticket.memory.or(owed.memory), ..owed }
+            }
+            Err(limit) => {
+                self.warn_waiting(&demand, limit, "scheduled messages are waiting");
+                // The jobs behind this one may belong to other users, or need no space in the store.
+                let steps_aside = matches!(limit, Limit::StoreShare(_) | Limit::StoreFull);
+                if steps_aside {
+                    self.postpone_job(at, now.saturating_add(RETRY_DELAY), 0);
+                }
+                return steps_aside;
+            }
+        };
         let mut routed = self.route_send(message, NO_CONNECTION);
         match &mut routed {
-            Some(routed) if needs_store_share => self.charge_store_share(job::owner(job), routed),
-            Some(routed) if next.is_none() => routed.set_store_charge(
-                self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)),
-            ),
-            Some(_) => {}
+            Some(routed) => self.charge(ticket, routed),
             None => {
                 self.report_discard(target, DiscardReason::TemporaryDeleted);
                 next = None;
@@ -342,37 +342,6 @@ impl Machine {
         let firing = Firing { job: at, routed, next, newest_subscription, _usage };
         self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
         true
-    }
-
-    /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
-    /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
-    pub(super) fn make_space_for_firing(
-        &mut self,
-        message: &Arc<Message>,
-        target: &Destination,
-        is_last: bool,
-    ) -> bool {
-        let demand = Demand {
-            destination: target.clone(),
-            message: Arc::clone(message),
-            size: message.size() as u64,
-            is_from_handler: false,
-            user: None,
-            needs_store_share: false,
-        };
-        match self.reached_limit(&demand, false) {
-            None => true,
-            // Without paging, only a job's last firing frees the memory of the job.
-            Some(Limit::BrokerMemory) if is_last && !self.pager.is_enabled() => true,
-            Some(limit) if self.evict_for(&demand, limit) => true,
-            Some(limit) => {
-                self.spill_excess(Some(demand.size));
-                if self.due_policy(&demand, limit).is_some() {
-                    self.warn_full(target, limit, "scheduled messages are waiting");
-                }
-                false
-            }
-        }
     }
 
     pub(super) fn on_firing_stored(&mut self, firing: Firing, is_stored: bool) {

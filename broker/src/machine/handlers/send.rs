@@ -12,7 +12,6 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
-use corriere_core::quota::Charge;
 use corriere_core::{DiscardReason, Message, MessageId};
 use corriere_store::producers::{qualify, send_id, sender};
 use corriere_store::{EnqueueReason, RemoveReason, StoreError};
@@ -20,6 +19,7 @@ use corriere_store::{EnqueueReason, RemoveReason, StoreError};
 use super::routing::check_sendable;
 use super::transaction::rolled_back;
 use crate::internal;
+use crate::machine::accounts::{Debit, Ticket};
 use crate::machine::admission::{DuplicateKey, Original, SendRequest};
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
@@ -57,11 +57,10 @@ impl Machine {
             self.reject_send(request, &send, &error);
             return Ok(());
         }
-        if let Some(resource) = self.missing_resource(&request, &send) {
-            self.block_send(request, send, resource);
-            return Ok(());
+        match self.admit_send(&request, &send) {
+            Ok(ticket) => self.accept_original(request, send, ticket),
+            Err(resource) => self.block_send(request, send, resource),
         }
-        self.accept_original(request, send);
         Ok(())
     }
 
@@ -187,7 +186,7 @@ impl Machine {
 
     /// Routes a message that has passed flow control. A transacted message is added to its transaction. A
     /// non-transacted message is persisted if necessary and then enqueued.
-    pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
+    pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
         let (message, used_before) = (send.message, self.cache.used());
         if self.mailboxes.attachment(request.connection).is_some()
             && let Some(destination) = &message.headers().destination
@@ -200,10 +199,7 @@ impl Machine {
             return self.confirm(request.id, Err(no_destination()));
         };
         routed.charge = self.charge_job(request.connection, &message);
-        self.charge_allowance(request.connection, &routed);
-        if self.store_shares.is_enforced() {
-            self.charge_store_share(self.clients.allowance_user(request.connection).as_deref(), &mut routed);
-        }
+        self.charge(ticket, &mut routed);
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
@@ -414,7 +410,7 @@ impl Machine {
         key: QueueKey,
         message: Arc<MessageRef>,
         reason: EnqueueReason,
-        store_charge: Option<&Arc<Charge>>,
+        store_charge: Option<&Arc<Debit>>,
     ) {
         let is_expired = message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else {

@@ -6,6 +6,7 @@ use corriere_core::time::Moment;
 use corriere_store::{StoreError, SubscriptionName};
 
 use crate::internal;
+use crate::machine::accounts::Terms;
 use crate::machine::advisories::{self, EndpointKey};
 use crate::machine::budget::COPY_COST;
 use crate::machine::continuation::OnStored;
@@ -244,7 +245,7 @@ impl Machine {
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
-            Input::StoreReserve { bytes } => self.store_shares.set_reserve(bytes),
+            Input::StoreReserve { bytes } => self.store_account.set_terms(bytes.map(Terms::for_store)),
             Input::Admin { request_id, request } => self.handle_admin_request(request_id, request),
             Input::SetPrefetch { queue, prefetch } => self.set_default_prefetch(&queue, prefetch),
             Input::DeleteDestination { request_id, destination } => {

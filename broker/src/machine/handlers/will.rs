@@ -15,6 +15,7 @@ use super::mailbox::milliseconds;
 use super::routing::check_sendable;
 use super::send::no_destination;
 use crate::internal;
+use crate::machine::admission::{Demand, Origin};
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -122,6 +123,7 @@ impl Machine {
             self.report_discard(&target, DiscardReason::SendFailed);
             return self.cancel_will(number);
         }
+        let owner = job::owner(&message).map(str::to_owned);
         job::set_owner(&mut message, None);
         let headers = message.headers_mut();
         if let Some(expiration) = headers.expiration {
@@ -129,14 +131,23 @@ impl Machine {
         }
         headers.timestamp = now;
         let message = Arc::new(message);
-        if !self.make_space_for_firing(&message, &target, false) {
-            return self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
-        }
+        let demand =
+            Demand::internal(target.clone(), Arc::clone(&message), owner.as_deref(), Origin::Producer);
+        let ticket = match self.admit_internal(&demand) {
+            Ok(ticket) => ticket,
+            Err(limit) => {
+                self.warn_waiting(&demand, limit, "wills are waiting");
+                return self
+                    .timers
+                    .insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
+            }
+        };
         self.create_transient_topic(&target);
-        let Some(routed) = self.route_send(message, NO_CONNECTION) else {
+        let Some(mut routed) = self.route_send(message, NO_CONNECTION) else {
             self.report_discard(&target, DiscardReason::TemporaryDeleted);
             return self.cancel_will(number);
         };
+        self.charge(ticket, &mut routed);
         let mut topics = Vec::new();
         for part in std::iter::once(&routed).chain(&routed.forwards) {
             if let (Target::Topic(_), Some(body)) = (part.target, part.message.body()) {

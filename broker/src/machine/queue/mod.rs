@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
-use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Message, Timestamp};
 
@@ -40,6 +39,7 @@ use corriere_store::{
     ScanRange, SubscriptionName,
 };
 
+use super::accounts::Debit;
 use super::budget::WorkBudget;
 use super::cache::MessageRef;
 use super::errors::Expected;
@@ -89,7 +89,7 @@ pub(crate) struct Queue {
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
     /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
-    store_charges: LookupMap<Position, Arc<Charge>>,
+    store_charges: LookupMap<Position, Arc<Debit>>,
     /// The sum of `store_charges`.
     charged_bytes: u64,
     usage: Usage,
@@ -228,7 +228,7 @@ impl Queue {
         }
     }
 
-    pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Charge>> {
+    pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Debit>> {
         self.store_charges.get(&position)
     }
 
@@ -237,7 +237,7 @@ impl Queue {
     }
 
     /// Keeps `charge` until the message at `position` is removed, if that message is stored.
-    pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Charge>) {
+    pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Debit>) {
         if self.stored_entry(position).is_some() {
             self.store_charges.insert(position, Arc::clone(charge));
             self.charged_bytes += charge.amount();
