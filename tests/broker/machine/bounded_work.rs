@@ -350,18 +350,32 @@ fn entries_stay_in_memory_until_a_mass_expiry_reaches_them() {
 }
 
 #[test]
-fn many_small_temporary_queues_are_freed_over_several_steps() {
+fn many_deleted_temporary_queues_are_announced_over_several_steps() {
     let mut harness = Harness::new();
-    let connection = harness.connect();
-    for _ in 0..20 {
-        let replies = harness.temporary_queue(connection);
-        (1..=1_000).for_each(|n| _ = harness.send(connection, non_persistent(&replies, n)));
+    harness.checks_counters = false;
+    let owner = harness.connect();
+    (0..500).for_each(|_| _ = harness.temporary_queue(owner));
+    for _ in 0..100 {
+        let watcher = harness.connect();
+        harness.call_ok(watcher, Command::WatchEvents);
     }
-    harness.call_ok(connection, Command::Close);
+    harness.events.clear();
+    harness.call_ok(owner, Command::Close);
     assert!(harness.machine.destinations().is_empty());
-    assert!(harness.machine.memory_used() > 0);
-    harness.advance(Duration::from_secs(1));
-    assert_eq!(harness.machine.memory_used(), 0);
+    assert!(harness.events.len() < 20_000);
+    harness.finish_postponed();
+    assert_eq!(harness.events.len(), 50_000);
+}
+
+#[test]
+fn consumer_is_rejected_if_its_wildcards_multiply_the_names_to_search() {
+    let mut harness = Harness::new();
+    harness.checks_counters = false;
+    let connection = harness.connect();
+    (0..11_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
+    let wildcards: Vec<_> = (0..100).map(|n| format!("*.{n}")).collect();
+    let outcome = harness.try_subscribe(connection, |it| it.destination = queue(&wildcards.join(",")));
+    assert_rejected(outcome, "fewer wildcards");
 }
 
 #[test]
@@ -553,12 +567,12 @@ fn send_timeouts_are_charged_for_finding_the_destinations_that_hold_the_memory()
     (0..2_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
     let mut big = Message::text("x".repeat(8 << 20));
     *big.headers_mut() = non_persistent(&queue("late"), 1).headers().clone();
-    let sends: Vec<_> = (0..20).map(|_| harness.send(connection, big.clone())).collect();
+    let sends: Vec<_> = (0..100).map(|_| harness.send(connection, big.clone())).collect();
     harness.finish_postponed();
     harness.skip_seconds(30);
     harness.step(Input::Tick);
     assert!(harness.outcome(sends[0]).is_some());
-    assert_eq!(harness.outcome(sends[19]), None, "one step visited 40,000 destinations");
+    assert_eq!(harness.outcome(sends[99]), None, "one step visited 200,000 destinations");
     harness.finish_postponed();
     assert!(
         sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::MemoryFull { .. }))))

@@ -157,7 +157,7 @@ fn wildcard_consumer_of_many_selector_aware_queues_is_confirmed_once_its_selecto
     let mut open = subscribe(SessionId(1), SubscriptionId(1_000), &queue("Sub.g.>"), window(10));
     open.selector = Some(Selector::parse("color = 'red'").unwrap());
     let request = harness.submit(connection, Command::OpenSubscription(Box::new(open)));
-    assert!(harness.finish_postponed() > 0);
+    harness.finish_postponed();
     assert!(!harness.pending_batches.is_empty());
     while !harness.pending_batches.is_empty() {
         assert!(harness.outcome(request).is_none());

@@ -62,7 +62,7 @@ fn full_destination_is_reported_once_and_does_not_block_other_destinations() {
         assert_eq!(warning.destination, full);
         assert!(warning.consumer.contains("client `billing`"), "{warning:?}");
         assert!(warning.text.starts_with("producer blocked: `broker.memory_limit`"), "{warning:?}");
-        // Small destinations share the reserve, and cannot exceed it together.
+        // Small destinations use one share, and cannot exceed it together.
         let sends: Vec<_> = (0..50)
             .map(|n| harness.send(bystander, with_size(message(&queue(&format!("q{n}")), 1), 16_384)))
             .collect();
@@ -269,13 +269,12 @@ fn drop_oldest_policy_evicts_nothing_for_a_send_whose_transaction_is_rolling_bac
     (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
     let connection = harness.connect();
     harness.begin(connection, 1);
-    // No eviction makes room for the first send. It holds up more sends than the rollback cancels in one step.
+    // No eviction makes room for the first send. It holds up the others.
     let mut last = harness.send_in(connection, 1, with_size(non_persistent(&prices, 3), 40_000));
-    for n in 4..2_500 {
+    for n in 4..10 {
         last = harness.send_in(connection, 1, with_size(non_persistent(&prices, n), 10_000));
     }
     harness.submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
-    assert_eq!(harness.outcome(last), None, "one step cancelled all sends");
     harness.finish_postponed();
     assert!(matches!(harness.outcome(last), Some(Err(ProviderError::RolledBack { .. }))));
     assert_eq!(harness.pending(&prices), [1, 2]);

@@ -248,14 +248,12 @@ fn wildcard_consumer_is_closed_when_queues_that_nobody_pays_for_take_it_over_its
 }
 
 #[test]
-fn wildcard_consumer_fails_to_open_if_a_later_step_finds_more_queues_than_its_quota_allows() {
+fn wildcard_consumer_fails_to_open_if_it_matches_more_queues_than_its_quota_allows() {
     let (mut harness, eve) = start(Resource::Consumers, 300);
     harness.checks_counters = false;
     let other = harness.connect();
     (1..=3_000).for_each(|n| _ = harness.send(other, non_persistent(&queue(&format!("q{n}")), n)));
     let open = harness.submit(EVE, open_consumer(1, ">", |it| it.credit = window(100)));
-    assert_eq!(harness.outcome(open), None);
-    harness.finish_postponed();
     assert!(matches!(harness.outcome(open), Some(Err(ProviderError::QuotaExceeded { .. }))));
     assert_eq!((eve.used(Resource::Consumers), harness.stats(&queue(">")).in_flight), (0, 0));
 }
@@ -436,6 +434,26 @@ fn transaction_that_receives_more_than_its_limit_fails_instead_of_waiting() {
         let ack = acknowledge(consumer, 1, u64::MAX, AckKind::Standard, Some(TransactionId::Local(1)));
         assert_exceeds(&mut harness, ack, Resource::BufferedBytes);
     }
+}
+
+#[test]
+fn connection_with_too_many_unsettled_deliveries_is_closed_and_loses_none() {
+    let (mut harness, q) = (start_with_small_budget(), queue("q"));
+    let (producer, limit) = (harness.connect(), 4 * MAX_UNSETTLED);
+    let [first, _] = [(); 2].map(|()| harness.consumer(EVE, &q, window(u32::MAX)));
+    (1..limit).for_each(|n| _ = harness.send(producer, non_persistent(&q, n)));
+    harness.ack(first, 1, 1, AckKind::Standard);
+    harness.send(producer, non_persistent(&q, limit));
+    harness.finish_postponed();
+    assert_eq!(harness.stats(&q).in_flight, limit - 1);
+
+    harness.send(producer, non_persistent(&q, limit + 1));
+    harness.finish_postponed();
+    let Some((EVE, Event::ConnectionLost { error })) = harness.events.last() else {
+        panic!("{:?}", harness.events)
+    };
+    assert!(error.to_string().contains("`broker.quotas.buffered_bytes`"), "{error}");
+    assert_eq!((harness.stats(&q).pending, harness.stats(&q).in_flight), (limit, 0));
 }
 
 #[test]

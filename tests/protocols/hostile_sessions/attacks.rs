@@ -106,7 +106,7 @@ const RECIPES: &[Recipe] = &[
     ("unacknowledged", 4, 2_000, |base, n| {
         if n < 10 { subscribe(base.to.clone(), None) } else { sized(base, 256 * 1024) }
     }),
-    // The broker needs several steps to end each of these transactions. The last one is open at the close.
+    // Each of these transactions takes a long step to end. The last one is open at the close.
     ("large_transactions", 2, 17_000, |base, n| match n % 6_000 {
         0 => Action::Begin,
         5_999 => Action::End { commits: n < 6_000 },

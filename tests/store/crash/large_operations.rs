@@ -1,32 +1,35 @@
-//! Random histories of operations that the broker spreads over several steps, on the real journal.
+//! Random histories of operations that need several store batches, on the real journal.
 //!
 //! In each round, a *worker* receives every message of one destination, and then starts one large operation. A
-//! *bystander* sends and receives a few messages between the operation's steps. The worker's connection may be lost
+//! *bystander* sends and receives a few messages while the operation is stored. The worker's connection may be lost
 //! and the broker may crash between any two steps. The [`Ledger`] knows only what the clients have seen.
 //!
 //! Everything runs on one thread, and the clock stands still. `CORRIERE_SEED` sets the seed. `CORRIERE_CASES` adds a
 //! history for every 25 cases, and from 100 cases a transaction of 250,000 messages.
 
-mod broker;
 mod ledger;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input, RequestId};
+use corriere_broker::BrokerConfig;
+use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, SendMessage, Subscribe, SubscriptionKind,
 };
-use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
+use corriere_core::{
+    ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,
+};
 use corriere_store::fs::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
-use self::broker::SteppedBroker;
 use self::ledger::{Change, Ledger};
+use crate::crash::disk::JournalDisk;
 use crate::crash::runner::random_crash_mode;
+use crate::crash::stepped_broker::SteppedBroker;
 
-/// One step settles about 4,000 messages.
+/// One batch settles about 4,000 messages.
 const MIN_MESSAGES: u64 = 5_000;
 const MAX_MESSAGES: u64 = 15_000;
 /// Fewer than [`MIN_MESSAGES`], because the bystander takes some.
@@ -38,6 +41,20 @@ const TURNS: u64 = 30;
 const SESSION: SessionId = SessionId(1);
 const PRODUCER: ProducerId = ProducerId(1);
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
+
+fn config() -> BrokerConfig {
+    BrokerConfig {
+        memory_limit: 256 * 1024,
+        index_cache_size: 2_048,
+        // The machine only asks whether there is a directory.
+        temp_directory: Some("unused".into()),
+        redelivery: RedeliveryPolicy::default()
+            .with_maximum_redeliveries(None)
+            .with_initial_delay(Duration::ZERO)
+            .with_delay(Duration::ZERO),
+        ..BrokerConfig::default()
+    }
+}
 
 /// What the worker does with its messages. A transaction acknowledges all of them, and sends new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +109,7 @@ impl History {
     fn run(random: Random, destination: Destination, first_count: Option<u64>, operations: &[Operation]) {
         let mut history = Self {
             random,
-            broker: SteppedBroker::new(),
+            broker: SteppedBroker::new(JournalDisk::new(1024 * 1024), config(), StepLimits::default()),
             ledger: Ledger::default(),
             destination,
             last_id: 0,
@@ -147,7 +164,8 @@ impl History {
                 self.unacknowledged.push((dispatch.number, message));
             }
         }
-        for request in std::mem::take(&mut self.broker.confirmations) {
+        for (request, outcome) in std::mem::take(&mut self.broker.confirmations) {
+            assert!(outcome.is_ok(), "{request:?}: {outcome:?}");
             self.ledger.confirm(&self.requests.remove(&request).expect("a request is answered once"));
         }
     }

@@ -61,7 +61,7 @@ async fn unsubscribe_is_durable_and_frees_disk_space() {
     }
 }
 
-/// A backlog size that is too large for the broker or the journal index to purge in one step.
+/// A backlog size that is too large for the journal index to purge in one step.
 const BACKLOG_MESSAGES: u64 = 3_000;
 
 /// Starts a broker with a backlog in subscription `d` of client `c`.
@@ -77,8 +77,6 @@ async fn start_with_backlog(env: &TestEnv) -> RunningBroker {
     broker
 }
 
-/// The purge runs in timer-driven steps. The test never advances the manual clock, so the purge is still
-/// unfinished when the broker shuts down.
 #[tokio::test]
 async fn subscription_stays_deleted_after_a_crash_during_message_purge() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2)] {
@@ -86,7 +84,6 @@ async fn subscription_stays_deleted_after_a_crash_during_message_purge() {
         let broker = start_with_backlog(&env).await;
         let client = Client::connect(&broker, Some("c")).await;
         client.unsubscribe("d").await.unwrap();
-        assert!(broker.broker.memory_used() > 0, "the backlog should take several steps to purge");
         assert_eq!(broker.counts(&prices()).pending, 0);
         // Other destinations keep working during the purge.
         broker.send(&queue("orders"), 1..=1).await;

@@ -316,6 +316,7 @@ impl Harness {
         while let Some(wake_at) = self.wake_at.filter(|wake_at| *wake_at <= end) {
             self.now = self.now.max(wake_at);
             self.step(Input::Tick);
+            self.finish_postponed();
             assert!(self.wake_at.is_none_or(|next| next > wake_at), "wakeup at {wake_at} made no progress");
         }
         self.now = end;

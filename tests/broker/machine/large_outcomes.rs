@@ -1,4 +1,4 @@
-//! Tests of large XA branches, and of store failures between the steps of a large operation.
+//! Tests of large XA branches, and of store failures in the batches of a large operation.
 
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError};
@@ -52,10 +52,8 @@ fn start_with_branch() -> (Harness, Consumer, ConnectionKey) {
 }
 
 #[track_caller]
-fn prepare_in_slices(harness: &mut Harness, connection: ConnectionKey) {
+fn prepare_branch(harness: &mut Harness, connection: ConnectionKey) {
     let prepare = harness.submit(connection, Command::Prepare { transaction: branch() });
-    assert!(harness.operations.is_empty(), "one step marked all messages as in doubt");
-    assert_eq!(harness.outcome(prepare), None);
     harness.finish_postponed();
     assert_eq!(harness.outcome(prepare), Some(&Ok(Confirmation::Prepared { must_commit: true })));
     assert!(matches!(harness.operations[..], [StoreOperation::Prepare(_)]));
@@ -77,14 +75,12 @@ fn assert_rolled_back(harness: &mut Harness, consumer: Consumer) {
 }
 
 #[test]
-fn large_prepared_branch_commits_in_slices_ahead_of_later_sends() {
+fn large_prepared_branch_commits_ahead_of_later_sends() {
     let (mut harness, consumer, other) = start_with_branch();
-    prepare_in_slices(&mut harness, consumer.connection);
+    prepare_branch(&mut harness, consumer.connection);
     let commit = Command::Commit { transaction: branch(), one_phase: false };
     let commit = harness.submit(consumer.connection, commit);
     let later = harness.send(other, message(&queue("q"), 2 * COUNT + 1));
-    assert_eq!(harness.outcome(commit), None);
-    assert!(harness.stats(&queue("q")).acknowledged < COUNT);
     harness.finish_postponed();
     assert_eq!((harness.outcome(commit), harness.outcome(later)), (Some(&DONE), Some(&DONE)));
     assert!(harness.pending(&queue("q")).into_iter().eq(COUNT + 1..=2 * COUNT + 1));
@@ -92,15 +88,14 @@ fn large_prepared_branch_commits_in_slices_ahead_of_later_sends() {
 }
 
 #[test]
-fn large_prepared_branch_outlives_its_connection_and_rolls_back_in_slices_ahead_of_later_sends() {
+fn large_prepared_branch_outlives_its_connection_and_rolls_back_ahead_of_later_sends() {
     let (mut harness, consumer, other) = start_with_branch();
-    prepare_in_slices(&mut harness, consumer.connection);
+    prepare_branch(&mut harness, consumer.connection);
     harness.step(Input::Disconnected { connection: consumer.connection });
     let (successor, coordinator) = (consumer_with_credit(&mut harness, u32::MAX), harness.connect());
     assert!(harness.received(successor).is_empty());
     let rollback = harness.submit(coordinator, Command::Rollback { transaction: branch(), cause: None });
     harness.send(other, message(&queue("q"), 2 * COUNT + 1));
-    assert_eq!(harness.outcome(rollback), None);
     harness.finish_postponed();
     assert_eq!(harness.outcome(rollback), Some(&DONE));
     let expected = (1..=COUNT).map(|n| (n, 2)).chain([(2 * COUNT + 1, 1)]);
@@ -109,13 +104,12 @@ fn large_prepared_branch_outlives_its_connection_and_rolls_back_in_slices_ahead_
 }
 
 #[test]
-fn large_branch_rolls_back_in_slices_if_its_prepare_record_fails() {
+fn large_branch_rolls_back_if_its_prepare_record_fails() {
     let (mut harness, consumer, other) = start_with_branch();
     harness.store_paused = true;
     let prepare = harness.submit(consumer.connection, Command::Prepare { transaction: branch() });
     harness.finish_postponed();
     fail_batch(&mut harness);
-    assert_eq!(harness.outcome(prepare), None);
     harness.store_paused = false;
     harness.finish_postponed();
     assert!(matches!(harness.outcome(prepare), Some(Err(ProviderError::RolledBack { .. }))));
@@ -124,7 +118,7 @@ fn large_branch_rolls_back_in_slices_if_its_prepare_record_fails() {
 }
 
 #[test]
-fn large_acknowledgement_fails_if_the_store_fails_one_of_its_slices() {
+fn large_acknowledgement_fails_if_the_store_fails_one_of_its_batches() {
     let (mut harness, consumer, _) = start();
     harness.store_paused = true;
     let ack = harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
@@ -141,14 +135,14 @@ fn large_acknowledgement_fails_if_the_store_fails_one_of_its_slices() {
 }
 
 #[test]
-fn waiting_commit_rolls_back_if_the_store_fails_a_slice_of_its_acknowledgement() {
+fn commit_rolls_back_if_the_store_fails_the_first_batch_of_its_acknowledgement() {
     let (mut harness, consumer, _) = start();
     harness.begin(consumer.connection, 1);
     harness.store_paused = true;
     let ack = acknowledge(consumer, 1, COUNT, AckKind::Standard, Some(TransactionId::Local(1)));
     let ack = harness.submit(consumer.connection, ack);
-    let commit = harness.commit(consumer.connection, 1);
     fail_batch(&mut harness);
+    let commit = harness.commit(consumer.connection, 1);
     harness.store_paused = false;
     harness.finish_postponed();
     assert!(harness.outcome(ack).is_some());
@@ -158,11 +152,10 @@ fn waiting_commit_rolls_back_if_the_store_fails_a_slice_of_its_acknowledgement()
 }
 
 #[test]
-fn store_failure_between_the_slices_of_a_stored_commit_fails_only_the_later_send() {
+fn store_failure_after_a_stored_commit_fails_only_the_later_send() {
     let (mut harness, consumer, other) = start_with_branch();
     let commit = Command::Commit { transaction: branch(), one_phase: true };
     let commit = harness.submit(consumer.connection, commit);
-    assert_eq!(harness.outcome(commit), None);
     harness.store_paused = true;
     let later = harness.send(other, message(&queue("q"), 2 * COUNT + 1));
     fail_batch(&mut harness);

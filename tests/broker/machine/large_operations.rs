@@ -1,4 +1,4 @@
-//! Tests that operations which settle many messages take several steps, and have the same effect as in one step.
+//! Tests of commands that affect thousands of messages, consumers, queues or blocked sends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,16 +7,14 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
-    AcceptorCommand, AccessCheck, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit,
-    ProviderError, SendMessage,
+    AcceptorCommand, AccessCheck, AckKind, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
 };
-use corriere_core::{ConnectionId, Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
+use corriere_core::{Destination, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
 use corriere_store::StoreOperation;
 
 use super::harness::*;
 
 const COUNT: u64 = 10_000;
-const MAX_PER_STEP: u64 = 4_100;
 
 fn unlimited_consumer(harness: &mut Harness, connection: ConnectionKey) -> Consumer {
     let consumer = harness.consumer(connection, &queue("q"), Credit::Explicit);
@@ -37,19 +35,11 @@ fn start() -> (Harness, Consumer, ConnectionKey) {
     (harness, consumer, other)
 }
 
-/// Ticks until no work is postponed. Checks that `progress` reaches [`COUNT`], and never by much in one step.
+/// Ticks until no work is postponed, and checks that `progress` has reached [`COUNT`].
 #[track_caller]
-fn finish_in_slices(harness: &mut Harness, progress: fn(&Harness) -> u64) {
-    let mut done = 0;
-    for _ in 0..100 {
-        let previous = std::mem::replace(&mut done, progress(harness));
-        assert!(done - previous <= MAX_PER_STEP, "{} messages in one step", done - previous);
-        if harness.wake_at != Some(harness.now) {
-            break;
-        }
-        harness.step(Input::Tick);
-    }
-    assert_eq!(done, COUNT);
+fn finish(harness: &mut Harness, progress: fn(&Harness) -> u64) {
+    harness.finish_postponed();
+    assert_eq!(progress(harness), COUNT);
 }
 
 fn acknowledged(harness: &Harness) -> u64 {
@@ -61,7 +51,7 @@ fn failed_deliveries(harness: &Harness) -> u64 {
 }
 
 #[test]
-fn large_acknowledgement_holds_only_its_own_connection_and_spares_later_deliveries() {
+fn large_acknowledgement_is_confirmed_when_all_of_its_batches_are_stored() {
     let (mut harness, consumer, other) = start();
     harness.store_paused = true;
     let ack =
@@ -69,11 +59,11 @@ fn large_acknowledgement_holds_only_its_own_connection_and_spares_later_deliveri
     let later = harness.submit(consumer.connection, Command::WatchEvents);
     harness.call_ok(other, send(non_persistent(&queue("q"), COUNT + 1), None));
     assert_eq!(sequences(&harness.received(consumer)), [COUNT + 1]);
-    assert_eq!(harness.outcome(later), None);
-    finish_in_slices(&mut harness, acknowledged);
+    finish(&mut harness, acknowledged);
     assert_eq!(harness.outcome(later), Some(&Ok(Confirmation::Done)));
+    assert!(harness.pending_batches.len() > 1);
     while !harness.pending_batches.is_empty() {
-        assert_eq!(harness.outcome(ack), None, "confirmed before the last slice was stored");
+        assert_eq!(harness.outcome(ack), None, "confirmed before the last batch was stored");
         harness.complete_batch(Ok(()));
     }
     assert_eq!(harness.outcome(ack), Some(&Ok(Confirmation::Done)));
@@ -86,46 +76,18 @@ fn large_redelivery_keeps_the_order() {
     let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: Cause::failure("E1") };
     harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, kind, None));
     harness.send(other, message(&queue("q"), COUNT + 1));
-    finish_in_slices(&mut harness, failed_deliveries);
+    finish(&mut harness, failed_deliveries);
     assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=COUNT + 1));
 }
 
 #[test]
-fn lost_connection_returns_its_messages_in_slices_ahead_of_newer_ones() {
+fn lost_connection_returns_its_messages_ahead_of_newer_ones() {
     let (mut harness, consumer, other) = start();
     let successor = unlimited_consumer(&mut harness, other);
     harness.step(Input::Disconnected { connection: consumer.connection });
     harness.send(other, message(&queue("q"), COUNT + 1));
-    finish_in_slices(&mut harness, failed_deliveries);
+    finish(&mut harness, failed_deliveries);
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
-}
-
-#[test]
-fn client_that_reconnects_waits_for_its_earlier_connection() {
-    let (mut harness, consumer, _) = start();
-    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
-    harness.step(Input::Disconnected { connection: consumer.connection });
-    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
-    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
-    let open = Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client };
-    let open = harness.submit(connection, open);
-    assert_eq!(harness.outcome(open), None);
-    finish_in_slices(&mut harness, acknowledged);
-    assert_eq!(harness.outcome(open), Some(&Ok(Confirmation::Done)));
-}
-
-#[test]
-fn client_that_reconnects_and_pipelines_is_slowed_down_instead_of_closed() {
-    let (mut harness, consumer, _) = start();
-    harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
-    harness.step(Input::Disconnected { connection: consumer.connection });
-    let (connection, identity) = (ConnectionKey(99), ConnectionId::from_peer("ID:again"));
-    harness.step(Input::Connect { connection, identity, client_id: Some("client".into()), peer: None });
-    let requests: Vec<_> = (0..2 * COUNT).map(|_| harness.submit(connection, Command::WatchEvents)).collect();
-    harness.finish_postponed();
-    for request in requests {
-        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
-    }
 }
 
 /// Begins transaction 1, and acknowledges all deliveries in it.
@@ -133,11 +95,11 @@ fn acknowledge_in_transaction(harness: &mut Harness, consumer: Consumer) {
     harness.begin(consumer.connection, 1);
     let ack = acknowledge(consumer, 1, COUNT, AckKind::Standard, Some(TransactionId::Local(1)));
     harness.submit(consumer.connection, ack);
-    finish_in_slices(harness, |harness| harness.operations.len() as u64);
+    finish(harness, |harness| harness.operations.len() as u64);
 }
 
 #[test]
-fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
+fn large_rollback_returns_its_messages_ahead_of_newer_ones() {
     let (mut harness, consumer, other) = start();
     acknowledge_in_transaction(&mut harness, consumer);
     harness.close(consumer, COUNT);
@@ -145,14 +107,13 @@ fn large_rollback_returns_its_messages_in_slices_ahead_of_newer_ones() {
     let rollback = Command::Rollback { transaction: TransactionId::Local(1), cause: None };
     let rollback = harness.submit(consumer.connection, rollback);
     harness.send(other, message(&queue("q"), COUNT + 1));
-    assert_eq!(harness.outcome(rollback), None);
-    finish_in_slices(&mut harness, failed_deliveries);
+    finish(&mut harness, failed_deliveries);
     assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=COUNT + 1));
 }
 
 #[test]
-fn rollback_that_is_too_large_to_sort_keeps_the_order_of_each_queue() {
+fn large_rollback_keeps_the_order_of_each_queue() {
     const LARGE: u64 = 2 * COUNT;
     let mut harness = Harness::new();
     let (connection, other) = (harness.connect(), harness.connect());
@@ -175,12 +136,11 @@ fn rollback_that_is_too_large_to_sort_keeps_the_order_of_each_queue() {
 }
 
 #[test]
-fn large_commit_removes_its_acknowledged_messages_in_slices() {
+fn large_commit_removes_its_acknowledged_messages() {
     let (mut harness, consumer, _) = start();
     acknowledge_in_transaction(&mut harness, consumer);
     let commit = harness.commit(consumer.connection, 1);
-    assert_eq!(harness.outcome(commit), None);
-    finish_in_slices(&mut harness, acknowledged);
+    finish(&mut harness, acknowledged);
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
 }
 
@@ -195,23 +155,21 @@ fn start_with_sends(count: u64) -> (Harness, ConnectionKey) {
 }
 
 #[test]
-fn large_commit_enqueues_in_slices_and_in_the_order_of_the_store() {
+fn large_commit_enqueues_in_the_order_of_the_store() {
     let (mut harness, connection) = start_with_sends(COUNT);
     let other = harness.connect();
     let commit = harness.commit(connection, 1);
     harness.send(other, message(&queue("q"), COUNT + 1));
     harness.call_ok(other, send(non_persistent(&queue("bystander"), 1), None));
-    assert_eq!(harness.outcome(commit), None);
-    finish_in_slices(&mut harness, |harness| harness.stats(&queue("q")).pending.min(COUNT));
+    finish(&mut harness, |harness| harness.stats(&queue("q")).pending.min(COUNT));
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
     assert!(harness.pending(&queue("q")).into_iter().eq(1..=COUNT + 1));
 }
 
 #[test]
-fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
+fn large_commit_survives_its_connection() {
     let (mut harness, connection) = start_with_sends(2 * COUNT);
     harness.commit(connection, 1);
-    assert!(harness.operations.is_empty(), "one step marked all messages as in doubt");
     harness.step(Input::Disconnected { connection });
     harness.finish_postponed();
     assert!(matches!(harness.operations[..], [StoreOperation::Commit(_)]));
@@ -219,7 +177,7 @@ fn commit_whose_record_is_written_in_a_later_step_survives_its_connection() {
 }
 
 #[test]
-fn duplicate_ids_of_a_large_transaction_are_settled_in_slices() {
+fn duplicate_ids_of_a_large_transaction_are_settled() {
     let with_id = |sequence: u64, id: u64| {
         let mut message = non_persistent(&queue("q"), sequence);
         message.properties_mut_unchecked().set_unchecked(DUPLICATE_ID, id.to_string().as_str().into());
@@ -236,8 +194,6 @@ fn duplicate_ids_of_a_large_transaction_are_settled_in_slices() {
             harness
                 .submit(connection, Command::Rollback { transaction: TransactionId::Local(1), cause: None });
         }
-        let early = harness.call(other, send(with_id(COUNT + 1, MAX_PER_STEP), None));
-        assert!(matches!(early, Err(ProviderError::InDoubt { .. })), "{early:?}");
         harness.finish_postponed();
         harness.call_ok(other, send(with_id(COUNT + 2, COUNT), None));
         assert_eq!(harness.stats(&queue("q")).pending, if is_committed { COUNT } else { 1 });
@@ -275,7 +231,7 @@ fn store_that_has_space_again_releases_its_blocked_sends_in_slices_and_in_order(
 }
 
 #[test]
-fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slices() {
+fn progress_of_many_deliveries_is_recorded() {
     const MANY: u64 = 4 * COUNT;
     let config = BrokerConfig { memory_limit: 1 << 30, ..BrokerConfig::default() };
     let mut harness = Harness::with_paging(config);
@@ -284,13 +240,7 @@ fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slic
     (1..=MANY).for_each(|n| _ = harness.send(connection, message(&queue("q"), n)));
     assert_eq!(harness.received(consumer).len() as u64, MANY);
     let subscription = consumer.subscription;
-    let report = harness.submit(connection, Command::MarkDelivered { subscription, number: MANY });
-    let later = harness.submit(connection, Command::WatchEvents);
-    harness.step(Input::Tick);
-    assert_eq!((harness.outcome(report), harness.outcome(later)), (None, None));
-    harness.step(Input::Tick);
-    assert_eq!(harness.outcome(report), Some(&Ok(Confirmation::Done)));
-    assert!(harness.finish_postponed() >= 2, "one step released most bodies");
+    harness.call_ok(connection, Command::MarkDelivered { subscription, number: MANY });
 
     // Only a message that has reached the application counts as failed.
     harness.operations.clear();
@@ -300,7 +250,7 @@ fn progress_of_many_deliveries_is_recorded_and_their_bodies_are_released_in_slic
 }
 
 #[test]
-fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
+fn closing_subscription_with_many_deliveries_discards_its_backlog() {
     let mut harness = Harness::new();
     let (connection, topic) = (harness.connect(), Destination::topic("t").unwrap());
     let consumer = harness.consumer(connection, &topic, Credit::Explicit);
@@ -309,7 +259,7 @@ fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
     let subscription = consumer.subscription;
     let close =
         harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: COUNT });
-    finish_in_slices(&mut harness, |harness| harness.discards.iter().map(|it| it.count).sum());
+    finish(&mut harness, |harness| harness.discards.iter().map(|it| it.count).sum());
     assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.stats(&topic).pending, COUNT);
     harness.submit(connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
@@ -319,11 +269,10 @@ fn closing_subscription_with_many_deliveries_discards_its_backlog_in_slices() {
 }
 
 #[test]
-fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
+fn rollback_fails_its_blocked_sends() {
     let transaction = TransactionId::Local(1);
     let (mut harness, connection, sends) = start_with_blocked_sends(Some(&transaction));
     let rollback = harness.submit(connection, Command::Rollback { transaction, cause: None });
-    assert!(sends.iter().filter(|it| harness.outcome(**it).is_some()).count() as u64 <= MAX_PER_STEP);
     harness.step(Input::StoreSpaceAvailable);
     harness.finish_postponed();
     assert_eq!(harness.outcome(rollback), Some(&Ok(Confirmation::Done)));
@@ -334,20 +283,7 @@ fn rollback_fails_its_blocked_sends_in_slices_and_none_is_admitted_meanwhile() {
 }
 
 #[test]
-fn blocked_send_that_times_out_during_its_rollback_reports_the_rollback() {
-    let transaction = TransactionId::Local(1);
-    let (mut harness, connection, sends) = start_with_blocked_sends(Some(&transaction));
-    harness.submit(connection, Command::Rollback { transaction, cause: None });
-    harness.now = harness.now.saturating_add(Duration::from_secs(30));
-    harness.step(Input::Tick);
-    harness.finish_postponed();
-    assert!(
-        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::RolledBack { .. }))))
-    );
-}
-
-#[test]
-fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order() {
+fn connection_with_many_parts_closes_and_returns_its_messages_in_order() {
     const PARTS: u64 = 1_500;
     let mut harness = Harness::new();
     harness.checks_counters = false;
@@ -359,18 +295,7 @@ fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order
         harness.begin(connection, n);
     }
     let successor = unlimited_consumer(&mut harness, other);
-    let parts = |harness: &Harness| {
-        let sessions: usize = harness.machine.connections().iter().map(|it| it.sessions + it.consumers).sum();
-        sessions + harness.machine.destinations().len()
-    };
-    let mut left = parts(&harness);
-    let close = harness.submit(connection, Command::Close);
-    for _ in 0..100 {
-        let previous = std::mem::replace(&mut left, parts(&harness));
-        assert!(previous - left <= 600, "{} parts in one step", previous - left);
-        harness.step(Input::Tick);
-    }
-    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    call_and_finish(&mut harness, connection, Command::Close);
     assert_eq!(harness.machine.connections().len(), 1);
     assert_eq!(harness.machine.destinations(), [queue("q")]);
     assert!(sequences(&harness.received(successor)).into_iter().eq(1..=PARTS));
@@ -380,7 +305,6 @@ fn connection_with_many_parts_closes_in_slices_and_returns_its_messages_in_order
 fn acknowledgement_finds_the_deliveries_between_those_of_a_transaction() {
     let (mut harness, consumer, _) = start();
     harness.begin(consumer.connection, 1);
-    // The runs that the transaction holds are shorter and longer than what one search skips.
     let (mut first, mut left) = (1, COUNT);
     for run in 1..=130 {
         harness.ack_in(consumer, 1, first, first + run - 1);
@@ -392,7 +316,7 @@ fn acknowledgement_finds_the_deliveries_between_those_of_a_transaction() {
 }
 
 #[test]
-fn connection_with_many_xa_branches_rolls_them_back_in_slices() {
+fn connection_with_many_xa_branches_rolls_them_back() {
     let branch = |n: u64| {
         TransactionId::Xa(Xid { format: 1, global: n.to_be_bytes().to_vec().into(), branch: "b".into() })
     };
@@ -405,7 +329,7 @@ fn connection_with_many_xa_branches_rolls_them_back_in_slices() {
     harness.call_ok(other, Command::Begin { transaction: branch(0) });
     harness.operations.clear();
     harness.step(Input::Disconnected { connection });
-    finish_in_slices(&mut harness, |harness| {
+    finish(&mut harness, |harness| {
         harness.operations.iter().filter(|it| matches!(it, StoreOperation::Rollback(_))).count() as u64
     });
     harness.call_ok(other, Command::End { transaction: branch(0) });
@@ -425,14 +349,13 @@ impl AccessCheck for DenyAll {
 }
 
 #[test]
-fn change_of_permissions_fails_sends_and_ends_consumers_in_slices() {
+fn change_of_permissions_fails_sends_and_ends_consumers() {
     let (mut harness, connection, sends) = start_with_blocked_sends(None);
     harness.consumer(connection, &queue("other"), window(1));
     let is_denied = |harness: &Harness, send: &RequestId| {
         matches!(harness.outcome(*send), Some(Err(ProviderError::Security { .. })))
     };
     harness.submit(connection, Command::Acceptor(AcceptorCommand::Reauthorize(Arc::new(DenyAll))));
-    assert!(sends.iter().filter(|it| is_denied(&harness, it)).count() as u64 <= MAX_PER_STEP);
     harness.finish_postponed();
     assert!(sends.iter().all(|it| is_denied(&harness, it)));
     assert_eq!(harness.machine.connections()[0].consumers, 0);
@@ -459,26 +382,19 @@ fn full_store_moves_the_blocked_sends_of_one_producer_in_slices_and_in_order() {
     assert_eq!(sequences(&harness.received(consumer)), [2]);
 }
 
-/// More queues than one step can attach, serve or resume.
+/// More queues than one step can serve.
 const QUEUES: u64 = 6_000;
 
-/// Submits `command` and ticks until no work is postponed. Checks that this takes several steps, that none of them
-/// schedules many queues, and that the command succeeds.
+/// Submits `command`, ticks until no work is postponed, and checks that the command succeeds.
 #[track_caller]
-fn call_in_slices(harness: &mut Harness, connection: ConnectionKey, command: Command) {
-    let mut passes = harness.machine.dispatch_passes();
+fn call_and_finish(harness: &mut Harness, connection: ConnectionKey, command: Command) {
     let request = harness.submit(connection, command);
-    assert_eq!(harness.outcome(request), None, "one step did everything");
-    for _ in 0..100 {
-        let previous = std::mem::replace(&mut passes, harness.machine.dispatch_passes());
-        assert!(passes - previous <= MAX_PER_STEP, "{} queues in one step", passes - previous);
-        harness.step(Input::Tick);
-    }
+    harness.finish_postponed();
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
 }
 
 #[test]
-fn wildcard_consumer_of_many_queues_opens_receives_and_closes_in_slices() {
+fn wildcard_consumer_of_many_queues_opens_receives_and_closes() {
     for closes_connection in [false, true] {
         let mut harness = Harness::new();
         harness.checks_counters = false;
@@ -487,13 +403,13 @@ fn wildcard_consumer_of_many_queues_opens_receives_and_closes_in_slices() {
         (1..=QUEUES).for_each(|n| _ = harness.send(other, non_persistent(&numbered(n), n)));
         let (session, subscription) = (SessionId(1), SubscriptionId(1_000));
         let open = subscribe(session, subscription, &queue("w.>"), Credit::Explicit);
-        call_in_slices(&mut harness, connection, Command::OpenSubscription(Box::new(open)));
+        call_and_finish(&mut harness, connection, Command::OpenSubscription(Box::new(open)));
 
         let wildcard = Consumer { connection, session, subscription };
         harness.grant(wildcard, u32::MAX);
         let first = harness.received(wildcard).len() as u64;
-        assert!(first <= MAX_PER_STEP, "{first} queues in one step");
-        call_in_slices(&mut harness, connection, Command::Drain { subscription });
+        assert!(first < QUEUES / 2, "{first} queues in one step");
+        call_and_finish(&mut harness, connection, Command::Drain { subscription });
         assert_eq!(first + harness.received(wildcard).len() as u64, QUEUES);
 
         // The later message must not overtake the one that the wildcard consumer returns last.
@@ -505,15 +421,8 @@ fn wildcard_consumer_of_many_queues_opens_receives_and_closes_in_slices() {
             Command::CloseSubscription { subscription, last_delivered: 0 }
         };
         let close = harness.submit(connection, close);
-        if closes_connection {
-            harness.step(Input::Tick);
-        }
-        let in_flight = harness.stats(&queue("w.>")).in_flight;
-        assert!((QUEUES - MAX_PER_STEP..QUEUES).contains(&in_flight), "{in_flight} messages are left");
         harness.grant(successor, 2);
-        assert!(harness.received(successor).is_empty());
-        // Each queue is visited again to revoke its groups, to detach the consumer and to resume it.
-        assert!(harness.finish_postponed() >= 6, "one step visited most queues");
+        harness.finish_postponed();
         assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
         assert_eq!(sequences(&harness.received(successor)), [QUEUES, QUEUES + 1]);
         for n in [1, QUEUES - 1] {
@@ -523,14 +432,13 @@ fn wildcard_consumer_of_many_queues_opens_receives_and_closes_in_slices() {
 }
 
 #[test]
-fn deleting_a_temporary_queue_fails_its_blocked_sends_in_slices_and_admits_none() {
+fn deleting_a_temporary_queue_fails_its_blocked_sends_and_admits_none() {
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1, ..BrokerConfig::default() });
     let (owner, other) = (harness.connect(), harness.connect());
     let destination = harness.temporary_queue(owner);
     harness.send(other, non_persistent(&destination, 0));
     let sends: Vec<_> = (1..=COUNT).map(|n| harness.send(other, non_persistent(&destination, n))).collect();
     let delete = harness.submit(owner, Command::DeleteTemporary { destination: destination.clone() });
-    assert!(sends.iter().filter(|it| harness.outcome(**it).is_some()).count() as u64 <= MAX_PER_STEP);
     let create = harness.submit(owner, Command::CreateTemporary { destination: destination.clone() });
     harness.finish_postponed();
     assert_eq!(harness.outcome(delete), Some(&Ok(Confirmation::Done)));
@@ -542,13 +450,12 @@ fn deleting_a_temporary_queue_fails_its_blocked_sends_in_slices_and_admits_none(
 }
 
 #[test]
-fn recover_visits_many_branches_in_slices_and_lists_the_prepared_ones_oldest_first() {
+fn recover_visits_many_branches_and_lists_the_prepared_ones_oldest_first() {
     let xid = |n: u64| Xid { format: 1, global: n.to_be_bytes().to_vec().into(), branch: "b".into() };
     let branch = |n: u64| TransactionId::Xa(xid(n));
     let mut harness = Harness::new();
     let (connection, manager) = (harness.connect(), harness.connect());
     (1..=COUNT).for_each(|n| harness.call_ok(connection, Command::Begin { transaction: branch(n) }));
-    // The second step begins at branch 4,001.
     let prepared = [COUNT, 1, 4_001, 4_000];
     for n in prepared {
         harness.call_ok(connection, send(message(&queue("q"), n), Some(branch(n))));
@@ -556,6 +463,5 @@ fn recover_visits_many_branches_in_slices_and_lists_the_prepared_ones_oldest_fir
         assert!(harness.call(connection, Command::Prepare { transaction: branch(n) }).is_ok());
     }
     let recover = harness.submit(manager, Command::Recover);
-    assert!(harness.finish_postponed() >= 2, "one step visited most branches");
     assert_eq!(harness.outcome(recover), Some(&Ok(Confirmation::Recovered(prepared.map(xid).into()))));
 }

@@ -10,7 +10,7 @@ use super::limits::{send_from_handler, with_size};
 
 const DONE: Option<&Outcome> = Some(&Ok(Confirmation::Done));
 const MEMORY_LIMIT: u64 = 1024 * 1024;
-const ALLOWANCE: u64 = MEMORY_LIMIT / 16;
+const SHARE: u64 = MEMORY_LIMIT / 8;
 const BODY_BYTES: usize = 8_000;
 
 fn start() -> Harness {
@@ -56,7 +56,7 @@ fn fill_queues(harness: &mut Harness, connection: ConnectionKey, prefix: &str) -
     fill(harness, |harness, n| harness.send(connection, to(&queue(&format!("{prefix}.{n}")))))
 }
 
-/// Uses up the memory limit, the reserve and the overdraft, with sends of a handler to `destination(n)`.
+/// Uses up the memory limit, the share and the overdraft, with sends of a handler to `destination(n)`.
 fn fill_overdraft(harness: &mut Harness, eve: ConnectionKey, destination: fn(u64) -> Destination) {
     harness.send(eve, non_persistent(&queue("input"), 1));
     let handler = harness.consumer(eve, &queue("input"), window(1));
@@ -98,13 +98,13 @@ fn user_can_send_however_another_user_has_filled_the_memory() {
 }
 
 #[test]
-fn allowance_is_shared_by_the_connections_of_a_user_and_returns_when_messages_are_consumed() {
+fn share_covers_the_connections_of_a_user_and_returns_when_messages_are_consumed() {
     let mut harness = start();
     let (eve, ada) = (log_in(&mut harness, "eve", 1), log_in(&mut harness, "ada", 2));
     fill_queues(&mut harness, eve, "eve");
     let used = harness.machine.memory_used();
     let (count, blocked) = fill_queues(&mut harness, ada, "ada");
-    assert!(count > 4 && harness.machine.memory_used() <= used + ALLOWANCE, "{count} messages");
+    assert!(count > 4 && harness.machine.memory_used() <= used + SHARE, "{count} messages");
     let second = log_in(&mut harness, "ada", 3);
     assert_eq!(fill_queues(&mut harness, second, "more").0, 0);
     let consumer = harness.consumer(ada, &queue("ada.0"), window(1));
@@ -122,7 +122,7 @@ fn send_does_not_wait_behind_the_blocked_send_of_another_user_to_the_same_queue(
 }
 
 #[test]
-fn queue_entries_of_subscribers_count_towards_the_allowance() {
+fn queue_entries_of_subscribers_count_towards_the_share() {
     let mut harness = start();
     let (eve, ada) = (log_in(&mut harness, "eve", 1), log_in(&mut harness, "ada", 2));
     fill_overdraft(&mut harness, eve, |n| queue(&format!("eve.{n}")));
@@ -135,7 +135,7 @@ fn queue_entries_of_subscribers_count_towards_the_allowance() {
 }
 
 #[test]
-fn allowances_of_many_users_are_bounded_together() {
+fn shares_of_many_users_are_bounded_together() {
     let mut harness = start();
     for number in 0..20 {
         let user = format!("user{number}");
@@ -143,7 +143,7 @@ fn allowances_of_many_users_are_bounded_together() {
         let (count, _) = fill_queues(&mut harness, connection, &user);
         assert!(count > 0 || number >= 8, "{user} is blocked");
     }
-    assert!(harness.machine.memory_used() <= MEMORY_LIMIT + 8 * ALLOWANCE);
+    assert!(harness.machine.memory_used() <= MEMORY_LIMIT + 7 * SHARE);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn full_queue_blocks_neither_other_queues_nor_the_pipeline_of_the_same_user() {
     let stages = ["a", "b", "c", "d", "e"].map(queue);
     let (producer, other) = (log_in(&mut harness, "ada", 0), log_in(&mut harness, "ada", 1));
     fill(&mut harness, |harness, _| harness.send(producer, to(&stages[0])));
-    assert!(harness.machine.memory_used() <= MEMORY_LIMIT / 8 * 7, "a full queue gets no allowance");
+    assert!(harness.machine.memory_used() <= MEMORY_LIMIT / 8 * 7, "a full queue gets no share");
     let send = harness.send(other, to(&queue("other")));
     assert_eq!(harness.outcome(send), DONE);
     for (number, pair) in (2..).zip(stages.windows(2)) {
@@ -161,4 +161,19 @@ fn full_queue_blocks_neither_other_queues_nor_the_pipeline_of_the_same_user() {
         let (count, _) = fill(&mut harness, |harness, _| send_from_handler(harness, handler, to(&pair[1])));
         assert!(count > 0, "{} is blocked", pair[1]);
     }
+}
+
+#[test]
+fn dead_letter_keeps_its_part_of_the_share() {
+    let mut harness = start();
+    let (eve, ada) = (log_in(&mut harness, "eve", 1), log_in(&mut harness, "ada", 2));
+    fill_queues(&mut harness, eve, "eve");
+    harness.call_ok(ada, send(with_size(message(&queue("orders"), 1), BODY_BYTES), None));
+    let (_, blocked) = fill_queues(&mut harness, ada, "ada");
+    let consumer = harness.consumer(ada, &queue("orders"), window(1));
+    harness.ack(consumer, 1, 1, poison());
+    assert_eq!(harness.outcome(blocked), None);
+    let consumer = harness.consumer(ada, &queue("DLQ.orders"), window(1));
+    harness.ack(consumer, 1, 1, AckKind::Standard);
+    assert_eq!(harness.outcome(blocked), DONE);
 }

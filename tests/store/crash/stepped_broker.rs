@@ -4,23 +4,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
 
-use corriere_broker::machine::{Batch, ConnectionKey, Input, Machine, RequestId};
+use corriere_broker::machine::{Batch, ConnectionKey, Input, Machine, RequestId, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_core::provider::Dispatch;
-use corriere_core::{Destination, Message, RedeliveryPolicy, Timestamp};
+use corriere_core::provider::{Confirmation, Dispatch, ProviderError};
+use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::fs::CrashMode;
 use corriere_store::{Completion, StoredId};
 
 use crate::crash::disk::{Disk, JournalDisk, SteppedStore};
 
-const NOW: Timestamp = Timestamp(1_000_000);
-
 pub(super) struct SteppedBroker {
     disk: Box<dyn Disk>,
     store: Box<dyn SteppedStore>,
+    config: BrokerConfig,
+    limits: StepLimits,
     machine: Machine,
+    pub(super) now: Timestamp,
     wake_at: Option<Timestamp>,
     spilled: BTreeMap<StoredId, Arc<Message>>,
     sender: Sender<Input>,
@@ -28,39 +28,28 @@ pub(super) struct SteppedBroker {
     /// The number of completions that the machine has not seen yet.
     pending_io: usize,
     pub(super) deliveries: Vec<(ConnectionKey, Dispatch)>,
-    /// The requests that have succeeded. None may fail.
-    pub(super) confirmations: Vec<RequestId>,
+    pub(super) confirmations: Vec<(RequestId, Result<Confirmation, ProviderError>)>,
     pub(super) load_count: usize,
     pub(super) spill_count: usize,
 }
 
-fn config() -> BrokerConfig {
-    BrokerConfig {
-        memory_limit: 256 * 1024,
-        index_cache_size: 2_048,
-        // The machine only asks whether there is a directory.
-        temp_directory: Some("unused".into()),
-        redelivery: RedeliveryPolicy::default()
-            .with_maximum_redeliveries(None)
-            .with_initial_delay(Duration::ZERO)
-            .with_delay(Duration::ZERO),
-        ..BrokerConfig::default()
-    }
-}
-
 impl SteppedBroker {
-    pub(super) fn new() -> Self {
-        Self::open(Box::new(JournalDisk::new(1024 * 1024)))
+    pub(super) fn new(disk: JournalDisk, config: BrokerConfig, limits: StepLimits) -> Self {
+        Self::open(Box::new(disk), config, limits, Timestamp(1_000_000))
     }
 
-    fn open(disk: Box<dyn Disk>) -> Self {
+    fn open(disk: Box<dyn Disk>, config: BrokerConfig, limits: StepLimits, now: Timestamp) -> Self {
         let store = disk.open().unwrap();
         let opened = store.store().open(Box::new(|_| ())).unwrap();
         let (sender, completions) = channel();
         let mut broker = Self {
             disk,
             store,
-            machine: Machine::recovered(config(), opened.recovered, opened.can_load, NOW),
+            machine: Machine::recovered(config.clone(), opened.recovered, opened.can_load, now)
+                .with_step_limits(limits),
+            config,
+            limits,
+            now,
             wake_at: None,
             spilled: BTreeMap::new(),
             sender,
@@ -77,7 +66,7 @@ impl SteppedBroker {
 
     pub(super) fn restart(&mut self, mode: CrashMode) {
         let counts = (self.load_count, self.spill_count);
-        *self = Self::open(self.disk.crash(mode));
+        *self = Self::open(self.disk.crash(mode), self.config.clone(), self.limits, self.now);
         (self.load_count, self.spill_count) = counts;
     }
 
@@ -90,7 +79,7 @@ impl SteppedBroker {
     }
 
     pub(super) fn step(&mut self, input: Input) {
-        let (effects, store) = (self.machine.step(NOW, input), self.store.store());
+        let (effects, store) = (self.machine.step(self.now, input), self.store.store());
         assert!(effects.quarantined.is_empty(), "{:?}", effects.quarantined);
         self.wake_at = effects.wake_at;
         for Batch { id, operations, .. } in effects.store {
@@ -129,10 +118,7 @@ impl SteppedBroker {
         for (connection, batch) in effects.deliveries {
             self.deliveries.extend(batch.into_iter().map(|dispatch| (connection, dispatch)));
         }
-        for (request, outcome) in effects.confirmations {
-            assert!(outcome.is_ok(), "{request:?}: {outcome:?}");
-            self.confirmations.push(request);
-        }
+        self.confirmations.extend(effects.confirmations);
     }
 
     /// Lets the store work, and passes the results so far to the machine.
@@ -146,7 +132,7 @@ impl SteppedBroker {
     }
 
     pub(super) fn has_postponed_work(&self) -> bool {
-        self.wake_at.is_some_and(|time| time <= NOW)
+        self.wake_at.is_some_and(|time| time <= self.now)
     }
 
     pub(super) fn run_until_idle(&mut self) {
