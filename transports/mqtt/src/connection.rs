@@ -103,6 +103,7 @@ impl Connection<'_> {
                     packet => self.session.handle(packet, self.codec)?,
                 }
                 self.session.complete_ready(self.codec)?;
+                self.session.link.driver.pace().await;
             }
             self.session.outbound.flush_settled(&self.session.link);
             while let Ok(item) = inbound.try_recv() {

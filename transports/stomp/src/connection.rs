@@ -91,6 +91,7 @@ impl Connection<'_> {
                 }
                 self.submit(&frame, raw.size()).await.map_err(|error| error.with_receipt(receipt))?;
                 self.confirm_completed()?;
+                self.driver.pace().await;
             }
             while let Ok(item) = inbound.try_recv() {
                 self.session.receive(item)?;

@@ -89,6 +89,7 @@ impl Connection<'_> {
                 while let Some((request, outcome)) = driver.try_next_completed() {
                     request.answer(outcome, &mut link.encoder)?;
                 }
+                driver.pace().await;
                 is_admitted = driver.may_continue(link.encoder.buffer.len());
             }
             if !is_writable {

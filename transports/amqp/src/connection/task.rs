@@ -128,6 +128,7 @@ impl Connection {
                     return Err(Condition::ILLEGAL_STATE.error("the connection is already open"));
                 }
             }
+            self.driver.pace().await;
         }
         Ok(ControlFlow::Continue(()))
     }

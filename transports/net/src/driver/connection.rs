@@ -10,8 +10,8 @@ use bytes::BytesMut;
 use corriere_core::Clock;
 use corriere_core::provider::Receipt;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::coop;
-use tokio::time::timeout;
+use tokio::task::{coop, yield_now};
+use tokio::time::{Instant, timeout};
 
 use super::budget::Budget;
 use super::deadline::TransferDeadline;
@@ -29,6 +29,9 @@ const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 /// turn. If a read counted only once, a client could keep a worker busy with 8 MiB of small frames.
 const BYTES_PER_OPERATION: usize = 2 * 1024;
 
+/// How long a connection may handle frames before the other tasks of its worker thread get a turn.
+const MAX_TURN: Duration = Duration::from_millis(20);
+
 /// The state of an accepted connection that does not depend on its protocol: pending commands, backpressure,
 /// memory accounting and stall detection. `T` tells the protocol what to do when a command completes.
 ///
@@ -40,7 +43,8 @@ const BYTES_PER_OPERATION: usize = 2 * 1024;
 ///    [`Writer::charge_to`]. Set the idle timeout and the heartbeat interval.
 /// 3. **Event loop.** Repeat these steps:
 ///    - Take the complete frames from [`Reader::buffer`], and call [`Reader::end_frame`] for each. Submit their
-///      commands, and pass each receipt to [`Driver::track`] with the *decoded* size of its message.
+///      commands, and pass each receipt to [`Driver::track`] with the *decoded* size of its message. Await
+///      [`Driver::pace`] after each frame.
 ///    - Encode deliveries while the output is small, calling [`Writer::try_reserve`] before each.
 ///    - Await [`Driver::next`] in a `select!` with the provider's deliveries, the listener's shutdown and the
 ///      client's eviction. Nothing else may wait for long, because only `next` performs I/O and frees memory.
@@ -72,6 +76,7 @@ const BYTES_PER_OPERATION: usize = 2 * 1024;
 ///             let line = reader.buffer().split_to(end + 1);
 ///             reader.end_frame();
 ///             driver.track((), submit(&line), Cost { bytes: line.len(), ..Cost::default() });
+///             driver.pace().await;
 ///         }
 ///         let (demand, has_unacked) = (Demand::Input { assembled: 0 }, || false);
 ///         match driver.next(reader, demand, Output::Writer(writer, &mut output), has_unacked).await? {
@@ -95,6 +100,8 @@ pub struct Driver<T> {
     is_paused: bool,
     ignores_backlog: bool,
     stall: Option<Stall>,
+    /// When the connection began to handle frames. `None` if it has waited since.
+    turn_started: Option<Instant>,
     clock: Clock,
 }
 
@@ -163,6 +170,7 @@ impl<T> Driver<T> {
             is_paused: false,
             ignores_backlog: false,
             stall: None,
+            turn_started: None,
             clock,
         }
     }
@@ -181,6 +189,17 @@ impl<T> Driver<T> {
     /// Tracks a submitted command until it completes.
     pub fn track(&mut self, operation: T, receipt: Receipt, cost: Cost) {
         self.pending.push(operation, receipt, cost);
+    }
+
+    /// Yields to other tasks if the connection has been handling frames for 20 ms. The broker runs a command on the
+    /// caller's thread, so a buffer of expensive commands would otherwise hold up other clients. This method is cancel
+    /// safe.
+    pub async fn pace(&mut self) {
+        let now = Instant::now();
+        if now.duration_since(*self.turn_started.get_or_insert(now)) >= MAX_TURN {
+            yield_now().await;
+            self.turn_started = Some(Instant::now());
+        }
     }
 
     /// Returns whether any command has not been reported as completed.
@@ -288,7 +307,13 @@ impl<T> Driver<T> {
             Err(pause) => self.poll_stall(cx, pause, write_count, has_unacked).map(Err),
         };
         // Input comes first, so that a socket which is always writable cannot starve the acks.
-        if input.is_pending() && written.is_ready() { Poll::Ready(Ok(Event::Writable)) } else { input }
+        if input.is_pending() && written.is_ready() {
+            return Poll::Ready(Ok(Event::Writable));
+        }
+        if input.is_pending() {
+            self.turn_started = None;
+        }
+        input
     }
 
     fn charge(&mut self, queued_bytes: usize) {

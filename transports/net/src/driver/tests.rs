@@ -96,6 +96,16 @@ fn used(budgets: &Budgets) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connection_yields_after_a_long_turn_but_not_after_waiting() {
+    let mut connection = Connection::new(&Budget::new(0));
+    assert!(connection.driver.pace().now_or_never().is_some());
+    sleep(SECOND).await;
+    assert!(connection.driver.pace().now_or_never().is_none());
+    assert!(connection.next().now_or_never().is_none());
+    assert!(connection.driver.pace().now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn memory_is_reserved_as_a_frame_arrives_and_freed_when_it_ends() {
     let account = ledger_with_limit(10 * MIB).account("ann");
     let mut connection = Connection::parked(&Budgets::new(0).get(&account), 60 * KIB).await;

@@ -280,6 +280,7 @@ impl Connection {
             if self.upstream.is_some() {
                 reader.set_max_frame_size(self.maximum_frame_size);
             }
+            self.driver.pace().await;
             if self.inflating.is_some() || !self.driver.may_continue(self.deliveries.write_backlog.bytes()) {
                 break;
             }
