@@ -189,7 +189,7 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     }))
 }
 
-/// A task that sends itself a non-persistent message every millisecond.
+/// A task that sends itself a persistent message every millisecond.
 struct Probe {
     is_finished: Arc<AtomicBool>,
     task: JoinHandle<Result<Duration>>,
@@ -200,7 +200,7 @@ impl Probe {
         let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
         let queue = Destination::queue("bystander")?;
         let consumer = session.create_consumer(&queue).await?;
-        let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
+        let options = SendOptions::default();
         let is_finished = Arc::new(AtomicBool::new(false));
         let must_stop = Arc::clone(&is_finished);
         let task = tokio::spawn(async move {
