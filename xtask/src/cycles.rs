@@ -7,8 +7,9 @@ use anyhow::Result;
 use crate::modules::{ModulePath, Modules};
 use crate::workspace::{Workspace, report_violations};
 
-/// The crate and the module whose children may import each other. They are all methods of one state machine.
-const EXEMPT: (&str, &[&str]) = ("corriere-broker", &["machine", "handlers"]);
+/// The crate and the module whose children are all methods of one state machine. They need no imports to call each
+/// other, so their calls count too, and the rule applies to the layers that their `mod.rs` declares.
+const LAYERED: (&str, &str) = ("corriere-broker", "machine/handlers");
 
 /// The siblings that each module imports, each with a description of the first such import.
 type Graph = BTreeMap<ModulePath, BTreeMap<ModulePath, String>>;
@@ -18,9 +19,14 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     // Only the tests, examples and tools set `publish`.
     for package in workspace.metadata.packages.iter().filter(|package| package.publish.is_none()) {
         for target in package.targets.iter().filter(|it| it.is_lib() || it.is_proc_macro() || it.is_bin()) {
-            let mut graph = sibling_imports(&Modules::load(target.src_path.as_std_path())?);
-            if package.name.as_str() == EXEMPT.0 {
-                graph.retain(|module, _| module[..module.len() - 1] != *EXEMPT.1);
+            let root = target.src_path.as_std_path();
+            let modules = Modules::load(root)?;
+            let mut graph = sibling_imports(&modules);
+            if package.name.as_str() == LAYERED.0 {
+                let parent: ModulePath = LAYERED.1.split('/').map(str::to_owned).collect();
+                graph.retain(|module, _| module[..module.len() - 1] != parent[..]);
+                let declarations = std::fs::read_to_string(root.with_file_name(LAYERED.1).join("mod.rs"))?;
+                violations.extend(upward_uses(&modules, &parent, &declarations));
             }
             for cycle in cycles(&graph) {
                 violations.push(format!("`{}`: {}", package.name, describe(&graph, &cycle)));
@@ -40,6 +46,24 @@ fn sibling_imports(modules: &Modules) -> Graph {
         }
     }
     graph
+}
+
+/// Describes each call or import by which a child of `parent` uses a higher layer. In `declarations`, the source of
+/// `parent`, each comment that starts with `// Layer` begins the next higher one.
+fn upward_uses(modules: &Modules, parent: &[String], declarations: &str) -> Vec<String> {
+    let layer_of = |module: &[String]| {
+        let declaration = format!("mod {};", module.strip_prefix(parent)?.first()?);
+        declarations.split("\n// Layer").position(|layer| layer.contains(&declaration))
+    };
+    let mut violations = Vec::new();
+    for (from, to, description) in modules.imports().into_iter().chain(modules.calls(parent)) {
+        if let (Some(own), Some(used)) = (layer_of(from), layer_of(&to))
+            && used > own
+        {
+            violations.push(format!("{description}: layer {own} must not use layer {used}"));
+        }
+    }
+    violations
 }
 
 /// Returns the shortest cycles that share no module. One wrong import often closes many longer ones too.
@@ -103,6 +127,20 @@ mod tests {
         let root = "mod a { use crate::b; struct A; struct Globbed; } mod b; struct Root;
                     pub use a::{A as Renamed, *};";
         !report(&[("lib.rs", root), ("b.rs", source)]).is_empty()
+    }
+
+    #[test]
+    fn only_a_call_to_a_higher_layer_is_reported() {
+        let shell = xshell::Shell::new().unwrap();
+        let directory = shell.create_temp_dir().unwrap();
+        let root = directory.path().join("lib.rs");
+        let source = "mod a { fn low() { self.peer(); self.field.high(); self.high(); } }
+                      mod b { fn peer() { self.low() } }
+                      mod c { fn high() { self.low() } }";
+        shell.write_file(&root, source).unwrap();
+        let layers = "\n// Layer 1\nmod a;\nmod b;\n// Layer 2\nmod c;";
+        let expected = format!("{}:1: `high`: layer 1 must not use layer 2", root.display());
+        assert_eq!(upward_uses(&Modules::load(&root).unwrap(), &[], layers), [expected]);
     }
 
     #[test]

@@ -11,6 +11,9 @@ use proc_macro2::{Delimiter, TokenStream};
 
 const ITEM_KEYWORDS: &[&str] = &["const", "enum", "fn", "impl", "static", "struct", "trait", "type"];
 
+/// The names by which the broker's handlers and their closures refer to the state machine.
+const RECEIVERS: &[&str] = &["self", "machine"];
+
 /// The longest chain of re-exports that is followed. An import such as `use name::name` appears endless.
 const MAX_RE_EXPORTS: usize = 8;
 
@@ -32,6 +35,8 @@ struct Module {
     globs: Vec<SourcePath>,
     /// Every path in the module, with its line number.
     paths: Vec<(usize, SourcePath)>,
+    /// The methods that the module calls on one of [`RECEIVERS`], each with its line number.
+    calls: Vec<(usize, String)>,
     /// The submodules, each with its contents unless it has a file of its own.
     children: Vec<(String, Option<TokenStream>)>,
 }
@@ -74,6 +79,22 @@ impl Modules {
             }
         }
         imports
+    }
+
+    /// Like [`Self::imports`], for the method calls between the modules within `parent`, which implement one type.
+    pub(crate) fn calls(&self, parent: &[String]) -> Vec<(&ModulePath, ModulePath, String)> {
+        let members: Vec<_> = self.0.iter().filter(|(path, _)| path.starts_with(parent)).collect();
+        let mut calls = Vec::new();
+        for &(from, module) in &members {
+            for (line, name) in &module.calls {
+                if !module.definitions.contains(name)
+                    && let Some(&(to, _)) = members.iter().find(|(_, other)| other.definitions.contains(name))
+                {
+                    calls.push((from, to.clone(), format!("{}:{line}: `{name}`", module.file)));
+                }
+            }
+        }
+        calls
     }
 
     /// Returns the module that `path` leads to, or `None` if it names a local item or one of another crate.
@@ -123,6 +144,13 @@ impl Module {
                 (Ident(word), _) if word == "use" => rest = self.scan_use(&[], tail),
                 (Ident(_), [Ident(name), ..]) if is_item_keyword(first) => {
                     self.definitions.insert(name.to_string());
+                }
+                (Ident(word), [dot, Ident(method), Group(arguments), ..])
+                    if is(dot, '.')
+                        && arguments.delimiter() == Delimiter::Parenthesis
+                        && RECEIVERS.iter().any(|receiver| word == receiver) =>
+                {
+                    self.calls.push((method.span().start().line, method.to_string()));
                 }
                 (Ident(word), _) => {
                     let mut path = vec![word.to_string()];
