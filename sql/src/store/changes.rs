@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry as MapEntry;
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::records::Entry;
+use super::rows::Entry;
 use super::tables::{Row, Table};
 
 const INSERT: u8 = 1;

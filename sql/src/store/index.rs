@@ -16,7 +16,7 @@ use super::body;
 use super::changes::{Change, ChangeBuffer};
 use super::pages::Pages;
 use super::producers::Producers;
-use super::records::{Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription};
+use super::rows::{Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription};
 use super::tables::{Row, Table};
 
 const MAX_CACHED_ENTRIES: usize = 32_768;

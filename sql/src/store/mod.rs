@@ -13,8 +13,8 @@ mod pages;
 mod pipeline;
 mod producers;
 mod reader;
-mod records;
 mod recovery;
+mod rows;
 mod session;
 mod tables;
 mod worker;
@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::error::SqlStoreError;
 pub use self::options::SqlStoreOptions;
 use self::pipeline::Pipeline;
-use self::records::{attempt_row, dispatch_row};
+use self::rows::{attempt_row, dispatch_row};
 use self::worker::Worker;
 
 /// A message store in a relational database.

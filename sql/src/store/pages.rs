@@ -10,7 +10,7 @@ use bytes::Bytes;
 use corriere_store::DeliveryState;
 
 use super::changes::{Change, ChangeBuffer};
-use super::records::Entry;
+use super::rows::Entry;
 use super::tables::{Row, Table};
 
 /// The number of sequence numbers that a page covers.

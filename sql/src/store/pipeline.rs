@@ -25,7 +25,7 @@ use super::changes::{Change, Changes};
 use super::error::{Result, SqlStoreError};
 use super::index::Index;
 use super::journal::Journal;
-use super::records::Entry;
+use super::rows::Entry;
 use super::tables::{Row, Table};
 
 /// The amount of new journal data that triggers a checkpoint to the database.

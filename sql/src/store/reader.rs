@@ -16,7 +16,7 @@ use super::body::Body;
 use super::changes::Change;
 use super::error::Result;
 use super::pipeline::Pipeline;
-use super::records::Entry;
+use super::rows::Entry;
 use super::session::{MAX_ROWS, RETRY_INTERVAL, Session, has_id};
 use super::tables::{Row, Table};
 use crate::data_source::DataSource;

@@ -15,7 +15,7 @@ use super::index::Index;
 use super::pages::{IS_PAGED, Pages};
 use super::producers::Producers;
 use super::reader::Reader;
-use super::records::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, priority};
+use super::rows::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, priority};
 use super::tables::{Row, Table};
 
 const ALL_ROWS: &str = "1 = 1";

@@ -12,7 +12,7 @@ use super::error::{Result, SqlStoreError};
 use super::lease::Lease;
 use super::options::SqlStoreOptions;
 use super::pipeline::Pipeline;
-use super::records::Entry;
+use super::rows::Entry;
 use super::session::{MAX_ROWS, RETRY_INTERVAL};
 use super::tables::Table;
 

@@ -222,7 +222,7 @@ pub(super) fn deliveries(row: &Row) -> impl Iterator<Item = Attempt> + use<> {
 }
 
 fn json(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("records contain no maps, so serialization cannot fail").into()
+    serde_json::to_vec(value).expect("rows contain no maps, so serialization cannot fail").into()
 }
 
 mod destination {
