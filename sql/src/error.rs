@@ -22,6 +22,16 @@ pub enum SqlError {
         /// The driver's error.
         source: sqlx::Error,
     },
+    /// An earlier version of Corriere has created tables that cannot be migrated.
+    #[error(
+        "the tables in database `{database}` have an older store format that this version cannot read; nothing was \
+         changed; run `corriere export` with the version that wrote them, and `corriere import` with this version on \
+         a new database"
+    )]
+    OlderSchema {
+        /// The database URL without credentials and options.
+        database: String,
+    },
     /// A later release of Corriere has migrated the tables.
     #[error(
         "the {component} tables in database `{database}` have schema version {found}, but this program \

@@ -14,6 +14,7 @@ pub(crate) struct Schema {
     /// duplicate-name error.
     ///
     /// A released version never changes. Append another one, also if only the encoding of a column changes.
+    /// The first versions can be empty. Tables of such a version are refused, and the next version creates new ones.
     pub(crate) versions: &'static [&'static [&'static str]],
 }
 
@@ -24,7 +25,7 @@ impl Schema {
         let (dialect, supported) = (source.dialect(), self.versions.len());
         let mut connection = source.connect().await?;
         let found = match self.version(&mut connection, dialect).await {
-            Ok(version) if version >= supported => Ok(version),
+            Ok(version) if version >= supported || self.is_retired(version) => Ok(version),
             _ => self.upgrade(&mut connection, dialect).await,
         };
         // Closing the connection releases the migration lock.
@@ -34,7 +35,14 @@ impl Schema {
             let database = source.to_string();
             return Err(SqlError::NewerSchema { component: self.component, database, found, supported });
         }
+        if self.is_retired(found) {
+            return Err(SqlError::OlderSchema { database: source.to_string() });
+        }
         Ok(())
+    }
+
+    fn is_retired(&self, version: usize) -> bool {
+        version > 0 && self.versions.get(version - 1).is_some_and(|statements| statements.is_empty())
     }
 
     async fn version(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
@@ -58,7 +66,14 @@ impl Schema {
         let create = "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
         connection.execute(dialect.sql(create)).await?;
         let found = self.version(connection, dialect).await?;
+        if self.is_retired(found) {
+            return Ok(found);
+        }
+        let mut has_row = found > 0;
         for (version, statements) in (1_i64..).zip(self.versions).skip(found) {
+            if statements.is_empty() {
+                continue;
+            }
             for statement in *statements {
                 match connection.execute(dialect.sql(statement)).await {
                     // MySQL has no `CREATE INDEX IF NOT EXISTS`.
@@ -67,11 +82,13 @@ impl Schema {
                     result => _ = result?,
                 }
             }
-            let record = match version {
-                1 => "INSERT INTO corriere_schema (version, component) VALUES (?, ?)",
-                _ => "UPDATE corriere_schema SET version = ? WHERE component = ?",
+            let set_version = if has_row {
+                "UPDATE corriere_schema SET version = ? WHERE component = ?"
+            } else {
+                "INSERT INTO corriere_schema (version, component) VALUES (?, ?)"
             };
-            sqlx::query(dialect.sql(record))
+            has_row = true;
+            sqlx::query(dialect.sql(set_version))
                 .bind(version)
                 .bind(self.component)
                 .execute(&mut *connection)

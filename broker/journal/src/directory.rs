@@ -55,13 +55,15 @@ impl Directory {
         self.root.join("unfinished-repair")
     }
 
-    /// Fails if a newer version has written to this directory. Call this before anything is written, even the lock.
+    /// Fails if another version has written to this directory. Call this before anything is written, even the lock.
     pub(crate) fn check_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         // A directory that cannot be listed is new, or cannot be locked either, which gives a better error.
         for FileEntry { name, .. } in files.list(&self.root).unwrap_or_default() {
-            if let Some(version) = name.strip_prefix(FORMAT_PREFIX)
-                && version.parse::<u64>().is_ok_and(|version| version > u64::from(STORE_VERSION))
-            {
+            let Some(Ok(version)) = name.strip_prefix(FORMAT_PREFIX).map(str::parse::<u64>) else { continue };
+            if version < u64::from(STORE_VERSION) {
+                return Err(OpenError::OlderFormat { directory: self.root.clone() });
+            }
+            if version > u64::from(STORE_VERSION) {
                 let reason = format!(
                     "written by a newer version (store format {version}, supported: {STORE_VERSION})"
                 );
@@ -71,7 +73,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Records the directory's version. A directory without the file has the first version, so the file need not be
+    /// Records the directory's version. The checkpoint has a version too, so the file need not be
     /// durable, and its creation can wait for the next startup.
     pub(crate) fn record_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         let path = self.root.join(format!("{FORMAT_PREFIX}{STORE_VERSION}"));

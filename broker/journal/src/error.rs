@@ -83,8 +83,8 @@ pub enum OpenError {
         minimum: u64,
     },
     /// The directory was written by an older version of Corriere.
-    #[error("{} has an older store format that this version cannot read; nothing was changed; consume its \
-         messages with the version that wrote it, or use a new data directory", directory.display())]
+    #[error("{} has an older store format that this version cannot read; nothing was changed; run `corriere \
+         export` with the version that wrote it, and `corriere import` with this version on a new data directory", directory.display())]
     OlderFormat {
         /// The data directory.
         directory: PathBuf,

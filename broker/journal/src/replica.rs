@@ -44,10 +44,10 @@ pub struct ExportedFile {
     pub length: u64,
 }
 
-/// Checks that no newer version of Corriere has written to the store in `root`. Changes nothing.
+/// Checks that the store in `root` has the format of this version. Changes nothing.
 ///
 /// # Errors
-/// Returns [`OpenError::NewerFormat`] if one has.
+/// Returns [`OpenError::NewerFormat`] or [`OpenError::OlderFormat`] if it has another.
 pub fn check_format(files: &dyn FileSystem, root: &Path) -> Result<(), OpenError> {
     Directory::new(root).check_format(files)
 }
@@ -109,6 +109,8 @@ pub fn decode_operations(bytes: &Bytes) -> Result<Vec<StoreOperation>, &'static 
                 StoreOperation::Remove { stored, reason, transaction }
             }
             Change::DeliveryState { stored, state } => StoreOperation::DeliveryState { stored, state },
+            Change::PutRecord(record) => StoreOperation::PutRecord(record),
+            Change::DeleteRecord(key) => StoreOperation::DeleteRecord(key),
             Change::Prepare(xid) => StoreOperation::Prepare(xid),
             Change::Commit(transaction) => StoreOperation::Commit(transaction),
             Change::Rollback(transaction) => StoreOperation::Rollback(transaction),

@@ -19,7 +19,7 @@ use crate::{JournalOptions, JournalStore, OpenError, inspect};
 /// The reason why a backup was not restored.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The directory is in use, has a newer format or cannot be written.
+    /// The directory is in use, has another format or cannot be written.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The directory has a replication log.
@@ -115,9 +115,9 @@ fn recover(files: &Arc<dyn FileSystem>, options: &JournalOptions) -> Result<(), 
 
 fn remove_replica_records(store: &JournalStore) -> Result<(), StoreError> {
     let mut removals = Vec::new();
-    for record in store.contents()?.subscriptions {
-        if record.subscription.is_replica_record() {
-            removals.push(StoreOperation::RemoveSubscription(record.subscription));
+    for record in store.contents()?.records {
+        if record.is_replica_state() {
+            removals.push(StoreOperation::DeleteRecord(record.key));
         }
     }
     if removals.is_empty() {

@@ -12,6 +12,7 @@ pub mod job_id;
 mod memory;
 #[doc(hidden)]
 pub mod producers;
+mod record;
 mod recovered;
 
 use std::collections::BTreeMap;
@@ -35,12 +36,13 @@ pub use codec::message::{decode_message, encode_message};
 pub use fake::FakeStore;
 pub use memory::MemoryStore;
 pub use producers::{RecentProducers, Sequences, send_id};
+pub use record::{REPLICA_PREFIX, RETAINED_QUEUE, Record};
 pub use recovered::{
     LifetimeStats, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription,
 };
 
-/// Storage for persistent messages and their delivery state.
+/// Storage for persistent messages, their delivery state and [`Record`]s.
 ///
 /// Messages in a queue or durable subscription (a [`Recipient`]) are ordered by priority and sequence number.
 /// Each recipient numbers its messages consecutively as they become visible to consumers: the n-th message
@@ -207,11 +209,11 @@ impl Debug for OpenedStore {
 }
 
 /// Callback that records which redelivered message a consumer is processing, so that the message's delivery
-/// count can be incremented after a crash. The log holds one record per consumer, identified by an
-/// `AttemptSlot`. Passing `None` clears the consumer's record.
+/// count can be incremented after a crash. The log holds one entry per consumer, identified by an
+/// `AttemptSlot`. Passing `None` clears the consumer's entry.
 ///
-/// The record must survive a process crash, but need not survive a power failure. The callback may block, which
-/// delays only the consumers that depend on the record, but must not call into the broker. It runs on the broker's
+/// The entry must survive a process crash, but need not survive a power failure. The callback may block, which
+/// delays only the consumers that depend on the entry, but must not call into the broker. It runs on the broker's
 /// I/O thread, or within a [`Completion`] that the store invokes outside a tokio runtime.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
@@ -452,6 +454,11 @@ pub enum StoreOperation {
         /// The new state.
         state: DeliveryState,
     },
+    /// Stores a record, and replaces any record with the same key. A full store accepts this for as long as its disk has
+    /// room. To make a record depend on a transaction, put it in the batch of the commit.
+    PutRecord(Record),
+    /// Deletes the record with this key, if there is one.
+    DeleteRecord(Arc<str>),
     /// Prepares an XA transaction, which then survives restarts until it is committed or rolled back.
     Prepare(Xid),
     /// Commits a transaction.
@@ -516,6 +523,18 @@ pub struct DeliveryState {
     pub conversion_failed: bool,
     /// Whether an application may already have seen the message, even if `failed_deliveries` is zero.
     pub possibly_delivered: bool,
+    /// Why the message is not delivered at all, if that is so.
+    pub hold: Option<Hold>,
+}
+
+/// The reason why a stored message is not delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Hold {
+    /// The message has exhausted its redeliveries in a dead-letter queue, and waits for an operator.
+    Parked,
+    /// A newer value replaced the message in its last-value queue while it was in flight. Recovery discards the
+    /// message, even if the newer value has been consumed.
+    Superseded,
 }
 
 impl Addressee {
@@ -563,39 +582,6 @@ impl StoredId {
 }
 
 impl SubscriptionName {
-    /// The reserved client id of placeholder subscriptions. Each placeholder records in the store that a
-    /// virtual topic has a particular consumer queue.
-    const VIRTUAL_CLIENT_ID: &str = "@virtual";
-    /// The reserved client id of the placeholder subscriptions that each record the renaming of a subscription.
-    const RENAME_CLIENT_ID: &str = "@renamed";
-    /// The reserved client id of the placeholder subscriptions in which a replica keeps its own state.
-    const REPLICA_CLIENT_ID: &str = "@replica";
-    /// The reserved client id of the placeholder subscriptions that each record that a queue is paused.
-    const PAUSED_CLIENT_ID: &str = "@paused";
-    /// The reserved client id of the placeholder subscriptions that each record that an operator created a queue.
-    const CREATED_CLIENT_ID: &str = "@created";
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn for_replica_record(name: &str) -> Self {
-        Self { client_id: Self::REPLICA_CLIENT_ID.into(), name: name.into() }
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_replica_record(&self) -> bool {
-        &*self.client_id == Self::REPLICA_CLIENT_ID
-    }
-
-    /// Returns whether the name is reserved for a placeholder subscription.
-    #[doc(hidden)]
-    pub fn is_placeholder(&self) -> bool {
-        self.is_virtual_queue()
-            || self.is_queue_state()
-            || self.is_rename_record()
-            || self.is_replica_record()
-    }
-
     #[doc(hidden)]
     pub fn shared(name: &Arc<str>) -> Self {
         Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }
@@ -604,41 +590,6 @@ impl SubscriptionName {
     #[doc(hidden)]
     pub fn is_shared(&self) -> bool {
         &*self.client_id == SHARED_CLIENT_ID
-    }
-
-    #[doc(hidden)]
-    pub fn for_virtual_queue(queue: &Destination) -> Self {
-        Self { client_id: Self::VIRTUAL_CLIENT_ID.into(), name: queue.name().into() }
-    }
-
-    #[doc(hidden)]
-    pub fn for_paused_queue(queue: &Destination) -> Self {
-        Self { client_id: Self::PAUSED_CLIENT_ID.into(), name: queue.name().into() }
-    }
-
-    #[doc(hidden)]
-    pub fn for_created_queue(queue: &Destination) -> Self {
-        Self { client_id: Self::CREATED_CLIENT_ID.into(), name: queue.name().into() }
-    }
-
-    #[doc(hidden)]
-    pub fn is_queue_state(&self) -> bool {
-        [Self::PAUSED_CLIENT_ID, Self::CREATED_CLIENT_ID].contains(&&*self.client_id)
-    }
-
-    #[doc(hidden)]
-    pub fn for_rename_record(number: u64) -> Self {
-        Self { client_id: Self::RENAME_CLIENT_ID.into(), name: number.to_string().into() }
-    }
-
-    #[doc(hidden)]
-    pub fn is_rename_record(&self) -> bool {
-        &*self.client_id == Self::RENAME_CLIENT_ID
-    }
-
-    #[doc(hidden)]
-    pub fn is_virtual_queue(&self) -> bool {
-        &*self.client_id == Self::VIRTUAL_CLIENT_ID
     }
 }
 
@@ -655,13 +606,36 @@ impl From<Destination> for Recipient {
 }
 
 impl DeliveryState {
-    /// The `not_before` value of a parked message, which is never redelivered automatically. A message is
-    /// parked if it exhausts its redeliveries while it is already in a dead-letter queue.
+    /// The time that [`Self::not_before_from`] returns for a parked message. It is never stored.
     pub const PARKED: Timestamp = Timestamp(u64::MAX);
 
-    /// The `not_before` value of a message in a last-value queue that a newer value replaced while the message was
-    /// in flight. Recovery discards such a message, even if the newer value has been consumed.
-    pub const SUPERSEDED: Timestamp = Timestamp(u64::MAX - 1);
+    /// Returns the two booleans and the hold as the bits that stores persist.
+    #[must_use]
+    pub fn flags(&self) -> u8 {
+        let hold = match self.hold {
+            None => 0,
+            Some(Hold::Parked) => 4,
+            Some(Hold::Superseded) => 8,
+        };
+        u8::from(self.conversion_failed) | u8::from(self.possibly_delivered) << 1 | hold
+    }
+
+    /// Returns the state that has only the given [`Self::flags`], or `None` if they are invalid.
+    #[must_use]
+    pub fn from_flags(flags: u8) -> Option<Self> {
+        let hold = match flags & !3 {
+            0 => None,
+            4 => Some(Hold::Parked),
+            8 => Some(Hold::Superseded),
+            _ => return None,
+        };
+        Some(Self {
+            conversion_failed: flags & 1 != 0,
+            possibly_delivered: flags & 2 != 0,
+            hold,
+            ..Self::default()
+        })
+    }
 
     /// Returns the message's earliest delivery time, or `None` if the message is not delayed. The broker
     /// calls this during recovery, with the current time as `now`.
@@ -670,13 +644,12 @@ impl DeliveryState {
     /// system clock has been set back, so the delay is measured from `now` instead.
     #[must_use]
     pub fn not_before_from(&self, now: Timestamp) -> Option<Timestamp> {
-        if self.not_before == Some(Self::SUPERSEDED) {
-            return None;
+        match (self.hold, self.not_before) {
+            (Some(Hold::Parked), _) => Some(Self::PARKED),
+            (Some(Hold::Superseded), _) | (None, None) => None,
+            (None, Some(time)) if self.since > now => Some(now.saturating_add(time.since(self.since))),
+            (None, Some(time)) => Some(time),
         }
-        let clock_went_back = self.since > now && self.not_before != Some(Self::PARKED);
-        self.not_before.map(|not_before| {
-            if clock_went_back { now.saturating_add(not_before.since(self.since)) } else { not_before }
-        })
     }
 }
 
@@ -806,6 +779,8 @@ impl StoreOperation {
             | Self::CreateSubscription { .. }
             | Self::RemoveSubscription(_)
             | Self::RemoveQueue(_)
+            | Self::PutRecord(_)
+            | Self::DeleteRecord(_)
             | Self::Prepare(_)
             | Self::Commit(_) => Durability::Durable,
             Self::Remove { transaction: None, .. }

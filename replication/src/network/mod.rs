@@ -24,7 +24,7 @@ use crate::{ClusterStatus, Member};
 
 /// Changes whenever members of different versions can no longer replicate, which includes every change of the store
 /// format. The frames, the first two requests' order and the encoding of a rejection are the same in all versions.
-pub(crate) const PROTOCOL_VERSION: u32 = 2;
+pub(crate) const PROTOCOL_VERSION: u32 = 3;
 
 /// The reply to a request: its result, or the reason why it was rejected.
 pub(crate) type Reply<T> = Result<T, String>;
@@ -87,7 +87,7 @@ pub(crate) enum Installation {
 pub(crate) struct Report {
     pub(crate) id: NodeId,
     pub(crate) cluster: Option<Lineage>,
-    /// Whether the node had queues, subscriptions or prepared transactions when it started.
+    /// Whether the node had queues, subscriptions, records or prepared transactions when it started.
     pub(crate) has_data: bool,
     /// Whether the node has founded `cluster` or has received its first snapshot.
     pub(crate) has_cluster_data: bool,

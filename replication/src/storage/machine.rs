@@ -1,7 +1,7 @@
 //! The Raft state machine: the journal that holds the broker's messages.
 //!
-//! The machine keeps its own state in placeholder subscriptions, so that the state is atomic with the messages and
-//! is part of every snapshot. A placeholder's offline time holds one integer, and its selector holds text.
+//! The machine keeps its own state in records, so that the state is atomic with the messages and is part of every
+//! snapshot.
 
 use std::io;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl Machine {
         let (_state, journal) = (self.0.state.lock().await, self.journal());
         let contents = blocking(move || journal.contents()).await;
         let mut contents = contents.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
-        contents.subscriptions.retain(|it| !it.subscription.is_replica_record());
+        contents.records.retain(|it| !it.is_replica_state());
         Ok(contents)
     }
 
@@ -130,7 +130,7 @@ impl Machine {
         state.index = log_id.index;
         state.history.push(log_id, cluster);
         let mut operations = vec![state.header_operation()?];
-        state.mark(&mut operations)?;
+        state.mark(&mut operations);
         operations.extend(state.position_operations());
         *self.0.summary.lock() = state.summary();
         journal::write(&self.journal(), operations).await?;

@@ -1,6 +1,6 @@
 //! Registers: numbered integers in which the replicas keep the leader's delivery attempts and dispatch marks.
 //!
-//! A single broker keeps these records in its `attempts` file, which is neither atomic with the journal nor part of
+//! A single broker keeps these in its `attempts` file, which is neither atomic with the journal nor part of
 //! a snapshot. The low three bits of a register's number select a field, and the other bits a slot. An unused
 //! register is 0.
 //!

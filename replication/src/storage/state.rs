@@ -1,14 +1,13 @@
-//! The state machine's own state, which it keeps in the journal's placeholder subscriptions.
+//! The state machine's own state, which it keeps in the journal's records.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_core::{Destination, Timestamp};
 use corriere_journal::replica::decode_operations;
 use corriere_journal::{InFlight, JournalStore};
-use corriere_store::{Recovered, StoreError, StoreOperation, SubscriptionName};
+use corriere_store::{REPLICA_PREFIX, Record, Recovered, StoreError, StoreOperation};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
@@ -17,12 +16,13 @@ use super::{journal, registers};
 use crate::error::Error;
 use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership};
 
-/// The placeholder whose selector is the [`Header`] and whose integer is the index of the last applied entry.
+/// The record with the [`Header`] as JSON. The value of every other record is one integer.
+const HEADER: &str = "header";
+/// The record with the index of the last applied entry.
 const APPLIED: &str = "applied";
-/// The placeholder whose integer is the hash of the applied entries.
+/// The record with the hash of the applied entries.
 const HASH: &str = "hash";
-/// Followed by an index, the name of the placeholder for a mark of the [`History`]. The remaining placeholders are
-/// named after their register.
+/// Followed by an index, the record of a mark of the [`History`]. The remaining records are named after their register.
 const MARK_PREFIX: &str = "mark-";
 
 #[derive(Default)]
@@ -64,10 +64,15 @@ impl State {
 
     pub(super) fn read(contents: &Recovered) -> io::Result<Self> {
         let (mut state, mut hash) = (Self::default(), None);
-        for record in contents.subscriptions.iter().filter(|it| it.subscription.is_replica_record()) {
-            let (name, integer) = (&*record.subscription.name, record.offline_since.map_or(0, |it| it.0));
+        for record in &contents.records {
+            let Some(name) = record.key.strip_prefix(REPLICA_PREFIX) else { continue };
+            if name == HEADER {
+                state.header = serde_json::from_slice(&record.value)?;
+                continue;
+            }
+            let integer =
+                u64::from_le_bytes(<[u8; 8]>::try_from(&record.value[..]).map_err(io::Error::other)?);
             if name == APPLIED {
-                state.header = serde_json::from_str(record.selector.as_deref().unwrap_or_default())?;
                 state.index = integer;
             } else if name == HASH {
                 hash = Some(integer);
@@ -102,7 +107,7 @@ impl State {
     }
 
     pub(super) fn header_operation(&self) -> io::Result<StoreOperation> {
-        create_placeholder(APPLIED, Some(serde_json::to_string(&self.header)?.into()))
+        Ok(StoreOperation::PutRecord(Record::new(key(HEADER), serde_json::to_vec(&self.header)?)))
     }
 
     /// Returns the operations that end each batch. They store the index and the hash of the last applied entry.
@@ -111,17 +116,11 @@ impl State {
     }
 
     /// Marks the last applied entry in the history, and adds the operations that store the mark.
-    pub(super) fn mark(&mut self, operations: &mut Vec<StoreOperation>) -> io::Result<()> {
-        if self.history.marks.is_empty() {
-            operations.push(create_placeholder(HASH, None)?);
-        }
+    pub(super) fn mark(&mut self, operations: &mut Vec<StoreOperation>) {
         if let Some(dropped) = self.history.mark() {
-            let name = SubscriptionName::for_replica_record(&format!("{MARK_PREFIX}{dropped}"));
-            operations.push(StoreOperation::RemoveSubscription(name));
+            operations.push(StoreOperation::DeleteRecord(key(&format!("{MARK_PREFIX}{dropped}"))));
         }
-        let name = format!("{MARK_PREFIX}{}", self.index);
-        operations.extend([create_placeholder(&name, None)?, set_integer(&name, self.history.hash())]);
-        Ok(())
+        operations.push(set_integer(&format!("{MARK_PREFIX}{}", self.index), self.history.hash()));
     }
 
     /// Updates the state, and adds the operations that apply `entry` to the journal, except for its position.
@@ -135,7 +134,7 @@ impl State {
         self.index = entry.log_id.index;
         self.history.push(entry.log_id, history::digest(&entry));
         if header_changed || matches!(&entry.payload, EntryPayload::Normal(it) if it.takeover.is_some()) {
-            self.mark(operations)?;
+            self.mark(operations);
         }
         match entry.payload {
             EntryPayload::Blank => {}
@@ -152,9 +151,6 @@ impl State {
                         continue;
                     }
                     self.registers.insert(number, value);
-                    if previous.is_none() {
-                        operations.push(create_placeholder(&number.to_string(), None)?);
-                    }
                     if previous != Some(value) {
                         operations.push(set_integer(&number.to_string(), value));
                     }
@@ -174,17 +170,10 @@ pub(crate) fn in_flight(journal: &JournalStore) -> Result<InFlight, StoreError> 
     Ok(registers::in_flight(&state.registers))
 }
 
-fn create_placeholder(name: &str, text: Option<Arc<str>>) -> io::Result<StoreOperation> {
-    Ok(StoreOperation::CreateSubscription {
-        subscription: SubscriptionName::for_replica_record(name),
-        topic: Destination::topic("replica").map_err(io::Error::other)?,
-        no_local: false,
-        selector: text,
-        shared: false,
-    })
+fn key(name: &str) -> Arc<str> {
+    [REPLICA_PREFIX, name].concat().into()
 }
 
 fn set_integer(name: &str, value: u64) -> StoreOperation {
-    let subscription = SubscriptionName::for_replica_record(name);
-    StoreOperation::SubscriptionOffline { subscription, since: Some(Timestamp(value)) }
+    StoreOperation::PutRecord(Record::new(key(name), value.to_le_bytes().to_vec()))
 }

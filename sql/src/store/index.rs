@@ -8,7 +8,7 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::{
-    Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, Record, RecoveredMessage, StoreError,
     StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };
 
@@ -16,7 +16,9 @@ use super::body;
 use super::changes::{Change, ChangeBuffer};
 use super::pages::Pages;
 use super::producers::Producers;
-use super::rows::{Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription};
+use super::rows::{
+    Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription, record_row,
+};
 use super::tables::{Row, Table};
 
 const MAX_CACHED_ENTRIES: usize = 32_768;
@@ -35,8 +37,10 @@ pub(super) struct Index {
     /// The ids of deleted queues and subscriptions that still have messages in the database.
     pub(super) removed_queues: BTreeSet<u64>,
     pub(super) last_message: u64,
-    /// The highest row key assigned to a queue or a prepared transaction. Keys are never reused.
+    /// The highest row key assigned to a queue, a record or a prepared transaction. Keys are never reused.
     pub(super) last_row: u64,
+    /// The row and the message of each record.
+    pub(super) records: HashMap<Arc<str>, (u64, Option<StoredId>)>,
     entries: BTreeMap<u64, Entry>,
     queues: BTreeMap<u64, Queue>,
     queue_ids: HashMap<Recipient, u64>,
@@ -76,6 +80,11 @@ impl Index {
             match operation {
                 StoreOperation::Remove { stored, .. } | StoreOperation::DeliveryState { stored, .. } => {
                     require(stored.0);
+                }
+                StoreOperation::PutRecord(Record { key, .. }) | StoreOperation::DeleteRecord(key) => {
+                    if let Some((_, Some(stored))) = self.records.get(key) {
+                        require(stored.0);
+                    }
                 }
                 StoreOperation::Commit(id) | StoreOperation::Rollback(id) => {
                     let staged = self.transactions.get(id).into_iter().flat_map(|it| &it.operations);
@@ -133,6 +142,9 @@ impl Index {
                 limit("subscription name", subscription.name.len(), MAX_TEXT_BYTES)?;
                 limit("selector", selector.as_deref().map_or(0, str::len), MAX_TEXT_BYTES)
             }
+            StoreOperation::PutRecord(record) => {
+                limit("record", record.key.len() + record.value.len(), PART_BYTES)
+            }
             StoreOperation::Prepare(xid) => {
                 limit("transaction id", xid.global.len() + xid.branch.len(), MAX_TEXT_BYTES)?;
                 failure(&StoreTransaction::Xa(xid.clone())).map_or(Ok(()), Err)
@@ -177,11 +189,26 @@ impl Index {
                     .push(Staged::Remove { id: stored.0, outcome: (*reason).into() });
             }
             StoreOperation::DeliveryState { stored, state } => self.update(stored.0, |old| *old = *state),
+            StoreOperation::PutRecord(record) => {
+                self.delete_record(&record.key);
+                let row = self.next_row();
+                self.buffer.push(Table::Records, row, Change::Insert(record_row(record)));
+                self.records.insert(Arc::clone(&record.key), (row, record.message));
+            }
+            StoreOperation::DeleteRecord(key) => self.delete_record(key),
             StoreOperation::Prepare(xid) => self.prepare(xid),
             StoreOperation::Commit(id) => self.commit(id),
             StoreOperation::Rollback(id) => self.roll_back(id),
         }
         Ok(())
+    }
+
+    fn delete_record(&mut self, key: &str) {
+        let Some((row, message)) = self.records.remove(key) else { return };
+        self.buffer.push(Table::Records, row, Change::Delete);
+        if let Some(stored) = message {
+            self.remove(stored.0, Outcome::Other);
+        }
     }
 
     /// Returns the id of a queue, which is created if necessary, or of a subscription that exists.

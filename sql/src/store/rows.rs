@@ -7,7 +7,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
 use corriere_store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, RecoveredMessage,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, Record, RecoveredMessage,
     RemoveReason, StoredId, SubscriptionName,
 };
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ impl Entry {
     pub(super) fn to_row(&self) -> Row {
         let RecoveredMessage { sequence, group, priority, expiration, size, state, .. } = self.message;
         let (priority, failures) = (priority.level().into(), state.failed_deliveries.into());
-        let flags = u64::from(state.conversion_failed) | u64::from(state.possibly_delivered) << 1;
+        let flags = u64::from(state.flags());
         // The database compares expiration times, so they must not become negative.
         let expiration = expiration.map(|time| time.0.min(i64::MAX.cast_unsigned()));
         Row::new(
@@ -68,8 +68,7 @@ impl Entry {
                 failed_deliveries: failures as u32,
                 not_before: not_before.map(Timestamp),
                 since: Timestamp(since),
-                conversion_failed: flags & 1 != 0,
-                possibly_delivered: flags & 2 != 0,
+                ..DeliveryState::from_flags(flags as u8).unwrap_or_default()
             },
         };
         Self { queue, body, parts, message }
@@ -199,8 +198,20 @@ impl PreparedPart {
     }
 }
 
+pub(super) fn record_row(record: &Record) -> Row {
+    let data = [record.key.as_bytes(), &record.value[..]].concat();
+    Row::new(&[record.key.len() as u64], &[record.message.map(|stored| stored.0)], data.into())
+}
+
+/// The inverse of [`record_row`]. Returns `None` if the row is invalid.
+pub(super) fn parse_record(row: &Row) -> Option<Record> {
+    let ([key_bytes], [message]) = (row.required(), row.nullable());
+    let key = str::from_utf8(row.data.get(..key_bytes as usize)?).ok()?;
+    Some(Record { key: key.into(), value: row.data.slice(key.len()..), message: message.map(StoredId) })
+}
+
 /// Returns the key and the row that record a consumer's delivery attempt. If `attempt` is `None`, the row is
-/// all zeros, which clears the record.
+/// all zeros, which clears the slot.
 pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, Row) {
     let values = attempt.map_or([0; 4], |attempt| [attempt.stored.0, attempt.delivery.into(), 1, 0]);
     (2 * u64::from(slot.0), Row::new(&values, &[], Bytes::new()))

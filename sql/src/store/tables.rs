@@ -7,38 +7,39 @@ use bytes::Bytes;
 
 use crate::schema::Schema;
 
-pub(super) const SCHEMA: Schema = Schema {
-    component: "store",
-    versions: &[&[
-        "CREATE TABLE IF NOT EXISTS corriere_store (id BIGINT PRIMARY KEY, holder {blob}, \
-         fencing_token BIGINT NOT NULL, lease_expires BIGINT NOT NULL, revision BIGINT NOT NULL, \
-         journal_id BIGINT NOT NULL)",
-        "INSERT INTO corriere_store SELECT 1, NULL, 0, 0, 0, 0 FROM (SELECT 1 AS id) seed \
-         WHERE NOT EXISTS (SELECT 1 FROM corriere_store)",
-        "CREATE TABLE IF NOT EXISTS corriere_messages (id BIGINT PRIMARY KEY, queue_id BIGINT NOT NULL, \
-         seq BIGINT NOT NULL, body_id BIGINT NOT NULL, body_parts BIGINT NOT NULL, size_bytes BIGINT NOT NULL, \
-         priority BIGINT NOT NULL CHECK (priority BETWEEN 0 AND 9), failures BIGINT NOT NULL, \
-         flags BIGINT NOT NULL, delayed_at BIGINT NOT NULL, not_before BIGINT, expiration BIGINT, \
-         group_key BIGINT)",
-        "CREATE INDEX corriere_messages_seq ON corriere_messages (queue_id, seq)",
-        "CREATE INDEX corriere_messages_body ON corriere_messages (body_id)",
-        "CREATE TABLE IF NOT EXISTS corriere_bodies (id BIGINT PRIMARY KEY, body_id BIGINT NOT NULL, \
-         data {blob} NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_queues (id BIGINT PRIMARY KEY, last_seq BIGINT NOT NULL, \
-         enqueued BIGINT NOT NULL, acknowledged BIGINT NOT NULL, dead_lettered BIGINT NOT NULL, \
-         offline_since BIGINT, data {blob} NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_producers (id BIGINT PRIMARY KEY, last_used BIGINT NOT NULL, \
-         name_bytes BIGINT NOT NULL, data {blob} NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_prepared (id BIGINT PRIMARY KEY, data {blob} NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_deliveries (id BIGINT PRIMARY KEY, message_id BIGINT NOT NULL, \
-         attempt BIGINT NOT NULL, low_bits BIGINT NOT NULL, high_bits BIGINT NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_counters (id BIGINT PRIMARY KEY, last_message_id BIGINT NOT NULL, \
-         last_row_id BIGINT NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_pages (id BIGINT PRIMARY KEY, queue_id BIGINT NOT NULL, \
-         first_seq BIGINT NOT NULL, priority BIGINT NOT NULL, paged BIGINT NOT NULL, listed BIGINT NOT NULL, \
-         expiration BIGINT)",
-    ]],
-};
+pub(super) const SCHEMA: Schema = Schema { component: "store", versions: &[&[], VERSION_2] };
+
+const VERSION_2: &[&str] = &[
+    "CREATE TABLE IF NOT EXISTS corriere_store (id BIGINT PRIMARY KEY, holder {blob}, \
+     fencing_token BIGINT NOT NULL, lease_expires BIGINT NOT NULL, revision BIGINT NOT NULL, \
+     journal_id BIGINT NOT NULL)",
+    "INSERT INTO corriere_store SELECT 1, NULL, 0, 0, 0, 0 FROM (SELECT 1 AS id) seed \
+     WHERE NOT EXISTS (SELECT 1 FROM corriere_store)",
+    "CREATE TABLE IF NOT EXISTS corriere_messages (id BIGINT PRIMARY KEY, queue_id BIGINT NOT NULL, \
+     seq BIGINT NOT NULL, body_id BIGINT NOT NULL, body_parts BIGINT NOT NULL, size_bytes BIGINT NOT NULL, \
+     priority BIGINT NOT NULL CHECK (priority BETWEEN 0 AND 9), failures BIGINT NOT NULL, \
+     flags BIGINT NOT NULL, delayed_at BIGINT NOT NULL, not_before BIGINT, expiration BIGINT, \
+     group_key BIGINT)",
+    "CREATE INDEX corriere_messages_seq ON corriere_messages (queue_id, seq)",
+    "CREATE INDEX corriere_messages_body ON corriere_messages (body_id)",
+    "CREATE TABLE IF NOT EXISTS corriere_bodies (id BIGINT PRIMARY KEY, body_id BIGINT NOT NULL, \
+     data {blob} NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_queues (id BIGINT PRIMARY KEY, last_seq BIGINT NOT NULL, \
+     enqueued BIGINT NOT NULL, acknowledged BIGINT NOT NULL, dead_lettered BIGINT NOT NULL, \
+     offline_since BIGINT, data {blob} NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_producers (id BIGINT PRIMARY KEY, last_used BIGINT NOT NULL, \
+     name_bytes BIGINT NOT NULL, data {blob} NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_prepared (id BIGINT PRIMARY KEY, data {blob} NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_deliveries (id BIGINT PRIMARY KEY, message_id BIGINT NOT NULL, \
+     attempt BIGINT NOT NULL, low_bits BIGINT NOT NULL, high_bits BIGINT NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_counters (id BIGINT PRIMARY KEY, last_message_id BIGINT NOT NULL, \
+     last_row_id BIGINT NOT NULL)",
+    "CREATE TABLE IF NOT EXISTS corriere_pages (id BIGINT PRIMARY KEY, queue_id BIGINT NOT NULL, \
+     first_seq BIGINT NOT NULL, priority BIGINT NOT NULL, paged BIGINT NOT NULL, listed BIGINT NOT NULL, \
+     expiration BIGINT)",
+    "CREATE TABLE IF NOT EXISTS corriere_records (id BIGINT PRIMARY KEY, key_bytes BIGINT NOT NULL, \
+     message_id BIGINT, data {blob} NOT NULL)",
+];
 
 /// A database table of the SQL store. Do not reorder the variants: their discriminants are written to the
 /// local journal.
@@ -54,19 +55,21 @@ pub(super) enum Table {
     Producers,
     /// The operations of prepared XA transactions.
     Prepared,
-    /// Records of dispatched messages and of delivery attempts in progress. Recovery uses them to detect
+    /// The dispatched messages and the delivery attempts in progress. Recovery uses them to detect
     /// redeliveries.
     Deliveries,
     /// A single row with the highest ids that have been used.
     Counters,
     /// The number of messages in each range of a queue.
     Pages,
+    /// One row for each record. Its data is the key followed by the value.
+    Records,
 }
 
 impl Table {
     /// All tables, in the order in which they are written. `Messages` precedes `Bodies`, because a body can
     /// be deleted only after the messages that refer to it.
-    pub(super) const ALL: [Self; 8] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Messages,
         Self::Bodies,
         Self::Queues,
@@ -75,6 +78,7 @@ impl Table {
         Self::Deliveries,
         Self::Counters,
         Self::Pages,
+        Self::Records,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -87,6 +91,7 @@ impl Table {
             Self::Deliveries => "corriere_deliveries",
             Self::Counters => "corriere_counters",
             Self::Pages => "corriere_pages",
+            Self::Records => "corriere_records",
         }
     }
 
@@ -104,6 +109,7 @@ impl Table {
             Self::Deliveries => "message_id, attempt, low_bits, high_bits",
             Self::Counters => "last_message_id, last_row_id",
             Self::Pages => "queue_id, first_seq, priority, paged, listed, expiration",
+            Self::Records => "key_bytes, message_id, data",
         }
     }
 

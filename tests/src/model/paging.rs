@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_broker::machine::{Effects, RequestId};
 use corriere_core::Message;
 use corriere_core::provider::Credit;
-use corriere_store::{DeliveryState, StoreError, StoreOperation, StoredId};
+use corriere_store::{Hold, StoreError, StoreOperation, StoredId};
 
 use super::entry::{DeadLetterCause, QueueKey, SubscriptionKey};
 use super::session::{Origin, PendingEnqueue};
@@ -177,11 +177,7 @@ impl Model {
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
             let stored = match operation {
                 StoreOperation::Remove { stored, transaction: None, .. } => stored,
-                StoreOperation::DeliveryState { stored, state }
-                    if state.not_before == Some(DeliveryState::PARKED) =>
-                {
-                    stored
-                }
+                StoreOperation::DeliveryState { stored, state } if state.hold == Some(Hold::Parked) => stored,
                 _ => continue,
             };
             let Some(index) = self.entries.iter().position(|entry| entry.stored == Some(*stored)) else {

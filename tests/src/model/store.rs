@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_store::{
-    Addressee, Attempt, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Hold, LifetimeStats, PreparedTransaction, Recipient,
     Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation,
     StoreTransaction, StoredId, SubscriptionName, readdress,
 };
@@ -224,6 +224,7 @@ impl StoreModel {
 
     fn recovered(&self, stored: StoredId, row: &Row) -> RecoveredMessage {
         let message = self.message(stored).expect("every row has a stored message");
+        let is_parked = row.not_before == Some(DeliveryState::PARKED);
         RecoveredMessage {
             stored,
             priority: message.headers().priority,
@@ -231,7 +232,8 @@ impl StoreModel {
             size: message.size() as u64,
             state: DeliveryState {
                 failed_deliveries: row.failed,
-                not_before: row.not_before,
+                not_before: if is_parked { None } else { row.not_before },
+                hold: if is_parked { Some(Hold::Parked) } else { None },
                 since: row.since,
                 conversion_failed: row.conversion_failed,
                 possibly_delivered: row.possibly_delivered,
@@ -338,9 +340,9 @@ impl StoreModel {
                 Some(index) => {
                     let row = &mut self.rows[index].1;
                     row.failed = state.failed_deliveries;
-                    row.not_before = state.not_before;
+                    row.not_before = state.not_before_from(state.since);
                     row.since = state.since;
-                    row.delayed_until = state.not_before;
+                    row.delayed_until = row.not_before;
                     row.conversion_failed = state.conversion_failed;
                     row.possibly_delivered = state.possibly_delivered;
                 }

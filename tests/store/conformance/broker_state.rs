@@ -1,5 +1,5 @@
-//! The state that a broker keeps in internal queues and placeholder subscriptions. To a store these are ordinary
-//! messages and subscriptions, but their encoding is part of the format too.
+//! The state that a broker keeps in records and internal queues. A store does not interpret them,
+//! but their encoding is part of the format too.
 //!
 //! The `broker` fixtures hold this state. If a released one does, keep [`assert_state`] true for it. Both functions
 //! start their manual clock at the same fixed time, so nothing in a fixture ever expires.

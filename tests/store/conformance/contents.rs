@@ -24,6 +24,7 @@ const DELAYED: DeliveryState = DeliveryState {
     since: Timestamp(8_000),
     conversion_failed: true,
     possibly_delivered: false,
+    hold: None,
 };
 
 /// Returns a message that needs a file of its own in a journal with segments of 256 KiB.
@@ -105,6 +106,8 @@ pub(crate) fn round(base: u64) -> Vec<Vec<StoreOperation>> {
             subscription: subscription(1),
             since: Some(Timestamp(9)),
         }],
+        vec![append(53, &audit(), None, None), put(&format!("kept {base}"), base, Some(base + 53))],
+        vec![put("deleted", 0, None), delete("deleted")],
         vec![RemoveQueue(deleted), RemoveSubscription(subscription(2))],
     ]
 }
@@ -130,7 +133,7 @@ pub(crate) fn assert_contents(store: &Store) {
     let [audited, ordered] = &recovered.queues[..] else { panic!("expected two queues") };
     let kept = Vec::from_iter((2..=41).chain(44..=49).chain([60]).filter(|id| ![3, 8].contains(id)));
     assert_eq!(store.ids(orders()), in_each_round(&kept));
-    assert_eq!(store.ids(audit()), in_each_round(&[43, 50, 52]));
+    assert_eq!(store.ids(audit()), in_each_round(&[43, 50, 52, 53]));
     assert_eq!(store.ids(Recipient::Subscription(subscription(0))), in_each_round(&[42]));
     assert_eq!(ordered.totals, LifetimeStats::new(96, 4, 2));
     assert_eq!(recovered.last_id, StoredId(163));
@@ -158,6 +161,7 @@ pub(crate) fn assert_contents(store: &Store) {
         (second.selector.as_deref(), second.offline_since),
         (Some("region = 'eu'"), Some(Timestamp(9)))
     );
+    assert_eq!(recovered.records, ROUNDS.map(|base| record(&format!("kept {base}"), base, Some(base + 53))));
     assert_eq!(recovered.producers.len(), 5);
 
     assert_eq!(Vec::from_iter(recovered.prepared.iter().map(|it| it.xid.clone())), [xid(4), xid(104)]);

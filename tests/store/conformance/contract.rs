@@ -5,8 +5,8 @@ use std::sync::Arc;
 use corriere_core::{Message, MessageId, Timestamp};
 use corriere_store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation,
-    StoredId, readdress, send_id,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, Hold, LifetimeStats, Recipient, StoreError,
+    StoreOperation, StoredId, readdress, send_id,
 };
 
 use crate::conformance::harness::{Backend, wait_until};
@@ -14,7 +14,8 @@ use crate::conformance::operations::*;
 
 type Scenario = fn(&Backend);
 
-pub(crate) const SCENARIOS: [(&str, Scenario); 10] = [
+pub(crate) const SCENARIOS: [(&str, Scenario); 11] = [
+    ("records", last_record_of_each_key_survives_a_crash_with_only_its_own_message),
     ("backlog", backlog_keeps_its_order_and_statistics_after_a_crash),
     ("large", large_message_is_loaded_unchanged),
     ("transactions", only_prepared_transactions_survive_a_crash),
@@ -137,8 +138,7 @@ fn recipients_share_a_body_and_keep_their_own_destination(backend: &Backend) {
 
 fn delays_and_interrupted_deliveries_survive_a_crash(backend: &Backend) {
     let (store, fresh) = (backend.open(), DeliveryState::default());
-    let parked =
-        DeliveryState { failed_deliveries: u32::MAX, not_before: Some(DeliveryState::PARKED), ..fresh };
+    let parked = DeliveryState { failed_deliveries: u32::MAX, hold: Some(Hold::Parked), ..fresh };
     store.write([1, 2, 3, 127].map(send));
     store.write([StoreOperation::DeliveryState { stored: StoredId(1), state: parked }]);
     let attempt = |id| Some(Attempt { stored: StoredId(id), delivery: 2 });
@@ -171,4 +171,23 @@ fn closed_store_rejects_requests(backend: &Backend) {
     assert_eq!(store.load([1]), [Err(StoreError::Closed)]);
     drop(store);
     assert_eq!(backend.open().ids(orders()), [1]);
+}
+
+fn last_record_of_each_key_survives_a_crash_with_only_its_own_message(backend: &Backend) {
+    let store = backend.open();
+    store.write([put("d", 1, None), send(1), put("a", 1, Some(1)), send(2), put("b", 1, Some(2))]);
+    store.write([send(3), put("a", 2, Some(3)), put("c", 1, None), delete("c"), delete("missing")]);
+
+    let store = backend.recover(store);
+    assert_eq!(
+        store.recovered().records,
+        [record("a", 2, Some(3)), record("b", 1, Some(2)), record("d", 1, None)]
+    );
+    assert_eq!(store.ids(orders()), [2, 3]);
+    store.write([send(4), put("a", 3, Some(4)), delete("b"), put("d", 2, None), delete("d")]);
+
+    let store = backend.recover(backend.recover(store));
+    assert_eq!(store.recovered().records, [record("a", 3, Some(4))]);
+    assert_eq!(store.ids(orders()), [4]);
+    assert_eq!(store.load([4]), [Ok(message(4))]);
 }

@@ -3,7 +3,7 @@
 
 use corriere_core::{Destination, Timestamp};
 use corriere_store::{
-    Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
+    Addressee, DeliveryState, EnqueueReason, Hold, Recipient, RemoveReason, StoreOperation, StoredId,
 };
 use corriere_tests::random::{Random, env_u64};
 
@@ -90,6 +90,7 @@ impl History {
                     since: Timestamp(new),
                     conversion_failed: self.random.one_in(2),
                     possibly_delivered: self.random.one_in(2),
+                    hold: [None, Some(Hold::Parked), Some(Hold::Superseded)][new as usize % 3],
                 };
                 StoreOperation::DeliveryState { stored: old, state }
             }
@@ -117,6 +118,8 @@ impl History {
             27 => subscribe(number as usize),
             28 if self.random.one_in(3) => StoreOperation::RemoveSubscription(subscription(number as usize)),
             29 if self.random.one_in(3) => StoreOperation::RemoveQueue(orders()),
+            30..32 => return vec![send(new), put(&number.to_string(), new, Some(new))],
+            32 => return vec![delete(&number.to_string())],
             _ => ack(old.0),
         };
         vec![if is_open && self.random.one_in(2) { within(number, operation) } else { operation }]

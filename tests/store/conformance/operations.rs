@@ -6,7 +6,8 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_store::{
-    Addressee, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, EnqueueReason, Record, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 
 pub(crate) fn orders() -> Destination {
@@ -124,4 +125,16 @@ pub(crate) fn within(number: u64, mut operation: StoreOperation) -> StoreOperati
         *id = Some(transaction(number));
     }
     operation
+}
+
+pub(crate) fn put(key: &str, value: u64, message: Option<u64>) -> StoreOperation {
+    StoreOperation::PutRecord(record(key, value, message))
+}
+
+pub(crate) fn record(key: &str, value: u64, message: Option<u64>) -> Record {
+    Record { message: message.map(StoredId), ..Record::new(key, value.to_string()) }
+}
+
+pub(crate) fn delete(key: &str) -> StoreOperation {
+    StoreOperation::DeleteRecord(key.into())
 }

@@ -25,7 +25,9 @@ use crate::conformance::contents::{ROUNDS, assert_contents, dispatch, round, wri
 use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, Store, assert_fails, wait_until};
 
 /// The number of the newest fixtures. A release freezes them, so raise it for the first change of a format after that.
-const GENERATION: u32 = 1;
+const GENERATION: u32 = 2;
+/// The number of the oldest fixtures that can be opened.
+const OLDEST: u32 = 2;
 /// The record kind of an index page. Only a long backlog makes a running journal write one.
 const INDEX_PAGE: u8 = 12;
 const UNCOVERED: &str = "extend the history in `contents.rs`, and run this test with CONFIG_DOCS=overwrite";
@@ -140,7 +142,7 @@ fn write_journal(directory: &Path) {
 #[test]
 fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
     regenerate("journal", write_journal);
-    for generation in 1..=GENERATION {
+    for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("journal", generation, directory.path());
         if generation == GENERATION {
@@ -148,7 +150,7 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
             assert!(unused.is_empty(), "the fixture has no record of the kinds {unused:?}; {UNCOVERED}");
         }
         assert_contents(&Store::new(JournalStore::open(disk(), journal_options(directory.path())).unwrap()));
-        assert!(directory.path().join("format-1").exists());
+        assert!(directory.path().join("format-2").exists());
 
         fs::write(directory.path().join("format-99"), "").unwrap();
         let before = read_tree(directory.path());
@@ -162,7 +164,7 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
 #[test]
 fn broker_recovers_its_own_state_from_each_generation() {
     regenerate("broker", |directory| RUNTIME.block_on(Box::pin(write_state(directory))));
-    for generation in 1..=GENERATION {
+    for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("broker", generation, directory.path());
         RUNTIME.block_on(Box::pin(assert_state(directory.path())));
@@ -180,7 +182,7 @@ fn write_backup(directory: &Path) {
 #[test]
 fn backup_of_each_generation_can_be_restored() {
     regenerate("backup", write_backup);
-    for generation in 1..=GENERATION {
+    for generation in OLDEST..=GENERATION {
         let backend = Backend::journal();
         unpack("backup", generation, backend.directory.path());
         let backup = File::open(backend.directory.path().join("backup")).unwrap();
@@ -220,7 +222,7 @@ fn write_member(directory: &Path) {
 #[test]
 fn member_of_each_generation_leads_again_and_a_newer_one_is_left_untouched() {
     regenerate("member", write_member);
-    for generation in 1..=GENERATION {
+    for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("member", generation, directory.path());
         if generation == GENERATION {
@@ -272,7 +274,7 @@ fn write_sqlite(directory: &Path) {
 #[test]
 fn sqlite_store_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
     regenerate("sqlite", write_sqlite);
-    for generation in 1..=GENERATION {
+    for generation in OLDEST..=GENERATION {
         let backend = Backend::sqlite();
         unpack("sqlite", generation, backend.directory.path());
         let mut unused = tables(&backend);
@@ -297,4 +299,30 @@ fn sqlite_store_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
     let before = fs::read(&database).unwrap();
     assert_fails(Store::connect(backend.options()), "schema version 99");
     assert!(fs::read(&database).unwrap() == before);
+}
+
+#[test]
+fn stores_of_the_first_generation_are_refused_untouched_with_advice() {
+    const ADVICE: &str = "`corriere export`";
+    for kind in ["journal", "member"] {
+        let directory = tempfile::tempdir().unwrap();
+        unpack(kind, 1, directory.path());
+        let before = read_tree(directory.path());
+        assert_fails(JournalStore::open(disk(), journal_options(directory.path())), ADVICE);
+        assert_fails(inspect::verify(&disk(), directory.path()), ADVICE);
+        assert_fails(lead(&start_member(directory.path()).0), ADVICE);
+        assert!(read_tree(directory.path()) == before);
+    }
+
+    let backend = Backend::sqlite();
+    let directory = backend.directory.path();
+    unpack("sqlite", 1, directory);
+    query(&backend, "PRAGMA journal_mode = WAL".to_owned());
+    let before = fs::read(directory.join("store.db")).unwrap();
+    assert_fails(Store::connect(backend.options()), ADVICE);
+    assert!(fs::read(directory.join("store.db")).unwrap() == before);
+
+    unpack("backup", 1, directory);
+    let backup = File::open(directory.join("backup")).unwrap();
+    assert_fails(restore(&disk(), backup, &directory.join("restored")), ADVICE);
 }

@@ -46,6 +46,12 @@ impl<R: Read> Reader<R> {
             ));
         }
         let version = u32::from_le_bytes(reader.array()?);
+        if version < STORE_VERSION {
+            return Err(invalid(
+                "the backup has an older store format; restore it and run `corriere export` with the version that \
+                 wrote it, and then `corriere import` with this version",
+            ));
+        }
         if version > STORE_VERSION {
             return Err(invalid(format!(
                 "the backup was written by a newer version (store format {version}, supported: {STORE_VERSION})"

@@ -98,6 +98,7 @@ fn history() -> Vec<Change> {
         since: Timestamp(98),
         conversion_failed: true,
         possibly_delivered: true,
+        hold: None,
     };
     vec![
         append(1, None),
@@ -248,7 +249,7 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
         matches!(error, CheckpointError::NewerFormat { found } if found == crate::format::CHECKPOINT_VERSION + 1),
         "{error}"
     );
-    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 5, supported: 4)");
+    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 6, supported: 5)");
 }
 
 #[test]
@@ -302,6 +303,7 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
         since: Timestamp(8),
         conversion_failed: false,
         possibly_delivered: false,
+        hold: None,
     };
     (1..=3_000)
         .for_each(|stored| index.apply(Entry { lsn: Lsn(stored), length: 1, change: append(stored, None) }));

@@ -6,7 +6,8 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
 use corriere_store::{
-    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, Record, RemoveReason, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 
 use super::lsn::Lsn;
@@ -52,6 +53,8 @@ pub(crate) enum Change {
         stored: StoredId,
         state: DeliveryState,
     },
+    PutRecord(Record),
+    DeleteRecord(Arc<str>),
     Prepare(Xid),
     Commit(StoreTransaction),
     Rollback(StoreTransaction),

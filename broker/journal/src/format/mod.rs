@@ -9,7 +9,7 @@ pub(super) mod record;
 
 /// The version of a store's directory and of a backup. After a release, raise it with any change that the release
 /// could not read, including in the replication log.
-pub(super) const STORE_VERSION: u32 = 1;
+pub(super) const STORE_VERSION: u32 = 2;
 
 /// The checkpoint schema version, independent of redb's file format version.
-pub(super) const CHECKPOINT_VERSION: u64 = 4;
+pub(super) const CHECKPOINT_VERSION: u64 = 5;

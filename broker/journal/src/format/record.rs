@@ -14,8 +14,8 @@ use corriere_store::codec::message::{
 };
 use corriere_store::producers::{qualify, send_id, sender};
 use corriere_store::{
-    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId,
-    group_key, readdress,
+    Addressee, DeliveryState, EnqueueReason, Record, RemoveReason, StoreOperation, StoreTransaction,
+    StoredId, group_key, readdress,
 };
 
 use super::change::{AppendMeta, Change, LargeFile};
@@ -44,8 +44,10 @@ const REMOVE_SUBSCRIPTION: u8 = 9;
 const SUBSCRIPTION_OFFLINE: u8 = 10;
 const REMOVE_QUEUE: u8 = 11;
 const INDEX_PAGE: u8 = 12;
+const PUT_RECORD: u8 = 13;
+const DELETE_RECORD: u8 = 14;
 /// Record kinds at or above this value are optional: a reader skips them if it does not recognize them.
-/// Adding a record kind below this value requires a new batch format version.
+/// Adding a record kind below this value requires a new store format.
 const FIRST_OPTIONAL: u8 = 128;
 const UNKNOWN_KIND: DecodeError = "unknown record kind";
 
@@ -137,6 +139,15 @@ pub(crate) fn put_record(
             put_u64(out, stored.0);
             put_state(out, state);
             (DELIVERY_STATE, Change::DeliveryState { stored: *stored, state: *state })
+        }
+        StoreOperation::PutRecord(record) => {
+            put_text(out, &record.key)?;
+            put_keyed_value(out, record);
+            (PUT_RECORD, Change::PutRecord(record.clone()))
+        }
+        StoreOperation::DeleteRecord(key) => {
+            put_text(out, key)?;
+            (DELETE_RECORD, Change::DeleteRecord(Arc::clone(key)))
         }
         StoreOperation::Prepare(xid) => {
             put_xid(out, xid)?;
@@ -251,6 +262,11 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
         DELIVERY_STATE => {
             Change::DeliveryState { stored: StoredId(fields.u64()?), state: read_state(fields)? }
         }
+        PUT_RECORD => {
+            let key = fields.shared_text()?;
+            return read_keyed_value(key, fields.rest()).map(Change::PutRecord);
+        }
+        DELETE_RECORD => Change::DeleteRecord(fields.shared_text()?),
         PREPARE => Change::Prepare(read_xid(fields)?),
         COMMIT => Change::Commit(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
         ROLLBACK => Change::Rollback(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
@@ -283,6 +299,21 @@ pub(crate) fn known_kinds() -> Vec<u8> {
     (0..=u8::MAX).filter(is_known).collect()
 }
 
+/// Encodes a keyed record without its key, for the journal and for the checkpoint. Nothing may follow it.
+pub(crate) fn put_keyed_value(out: &mut Vec<u8>, record: &Record) {
+    out.push(record.message.is_some().into());
+    if let Some(stored) = record.message {
+        put_u64(out, stored.0);
+    }
+    out.extend_from_slice(&record.value);
+}
+
+pub(crate) fn read_keyed_value(key: Arc<str>, bytes: &[u8]) -> Result<Record, DecodeError> {
+    let mut fields = FieldReader::new(bytes);
+    let message = fields.option(FieldReader::u64)?.map(StoredId);
+    Ok(Record { key, value: Bytes::copy_from_slice(fields.rest()), message })
+}
+
 /// Encodes a delivery state into `out`. Used for both journal records and checkpoint rows.
 pub(crate) fn put_state(out: &mut Vec<u8>, state: &DeliveryState) {
     put_u32(out, state.failed_deliveries);
@@ -298,7 +329,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &DeliveryState) {
             put_u64(out, state.since.0);
         }
     }
-    out.push(u8::from(state.conversion_failed) | u8::from(state.possibly_delivered) << 1);
+    out.push(state.flags());
 }
 
 pub(crate) fn read_state(fields: &mut FieldReader<'_>) -> Result<DeliveryState, DecodeError> {
@@ -309,9 +340,8 @@ pub(crate) fn read_state(fields: &mut FieldReader<'_>) -> Result<DeliveryState, 
         2 => (Some(Timestamp(fields.u64()?)), Timestamp(fields.u64()?)),
         _ => return Err("unknown delay tag in delivery state"),
     };
-    let flags @ 0..=3 = fields.u8()? else { return Err("unknown delivery state flags") };
-    let (conversion_failed, possibly_delivered) = (flags & 1 != 0, flags & 2 != 0);
-    Ok(DeliveryState { failed_deliveries, not_before, since, conversion_failed, possibly_delivered })
+    let flags = DeliveryState::from_flags(fields.u8()?).ok_or("unknown delivery state flags")?;
+    Ok(DeliveryState { failed_deliveries, not_before, since, ..flags })
 }
 
 /// A message record whose payload has not been decoded.
@@ -394,7 +424,7 @@ fn checksum(record: &[u8]) -> u32 {
 
 fn is_header(header: &[u8; HEADER_BYTES]) -> bool {
     header[..2] == MAGIC
-        && matches!(header[2], APPEND..=INDEX_PAGE | FIRST_OPTIONAL..)
+        && matches!(header[2], APPEND..=DELETE_RECORD | FIRST_OPTIONAL..)
         && header[FLAGS_OFFSET] <= FLAG_RELOCATED
 }
 

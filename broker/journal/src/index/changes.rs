@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use corriere_store::{StoreTransaction, StoredId};
+use corriere_store::{Record, StoreTransaction, StoredId};
 
 use super::{
-    Counters, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Reference, SizeEstimate,
+    Counters, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Records, Reference, SizeEstimate,
     Transaction, size_estimate,
 };
 use crate::format::lsn::Lsn;
@@ -22,6 +22,7 @@ pub(crate) struct Changes {
     /// Numeric ids of the queues and durable subscriptions that were removed.
     pub(crate) removed_queues: Vec<u32>,
     pub(crate) producers: Vec<(Arc<str>, Option<Producer>)>,
+    pub(crate) records: Vec<(Arc<str>, Option<Record>)>,
     /// Changes to transaction state, in the order in which they must be written to the checkpoint.
     pub(crate) transactions: Vec<TransactionChange>,
     /// The base LSNs of the segments that have no live records. Such a segment can be reclaimed once a
@@ -61,6 +62,7 @@ pub(crate) struct Snapshot {
     pub(crate) pages: Vec<(PageKey, Page)>,
     pub(crate) queues: Vec<(u32, Owner, QueueState)>,
     pub(crate) producers: Vec<(Arc<str>, Producer)>,
+    pub(crate) records: Vec<Record>,
     pub(crate) transactions: Vec<TransactionSnapshot>,
 }
 
@@ -76,7 +78,11 @@ pub(crate) struct TransactionSnapshot {
 impl Index {
     /// Rebuilds the index from a checkpoint and the base LSNs of the existing segments.
     pub(crate) fn restore(mut snapshot: Snapshot, segments: impl IntoIterator<Item = Lsn>) -> Self {
-        let mut index = Self { counters: snapshot.counters, ..Self::default() };
+        let mut index = Self {
+            counters: snapshot.counters,
+            records: Records::restore(snapshot.records),
+            ..Self::default()
+        };
         for base in segments {
             index.add_segment(base);
         }
@@ -133,6 +139,7 @@ impl Index {
             counters: self.counters,
             references: Vec::with_capacity(self.changed.len()),
             producers: self.producers.take_changes(),
+            records: self.records.take_changes(),
             transactions: std::mem::take(&mut self.ended_transactions),
             dead_segments: self.dead_segments(),
             dead_large: std::mem::take(&mut self.dead_large),
@@ -181,6 +188,7 @@ impl Changes {
             && self.queues.is_empty()
             && self.removed_queues.is_empty()
             && self.producers.is_empty()
+            && self.records.is_empty()
             && self.transactions.is_empty()
     }
 }

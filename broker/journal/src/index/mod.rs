@@ -9,6 +9,7 @@ mod owner;
 mod pages;
 mod producers;
 pub(super) mod reader;
+mod records;
 mod relocation;
 mod salvage;
 mod scrubbing;
@@ -39,6 +40,7 @@ use corriere_store::{
 use self::owner::Queue;
 use self::pages::Pages;
 use self::producers::Producers;
+use self::records::Records;
 use super::attempts::InFlight;
 use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
@@ -61,6 +63,7 @@ pub(crate) struct Index {
     /// Messages sent by open or prepared transactions.
     uncommitted: BTreeMap<StoredId, Reference>,
     producers: Producers,
+    records: Records,
     pages: Pages,
     /// Paged messages that were in flight during a crash, and whose flag did not fit in the checkpoint.
     /// [`Index::scan`] reports them as possibly delivered.
@@ -171,6 +174,7 @@ impl Index {
         SizeEstimate {
             others: self.size.others
                 + self.producers.size()
+                + self.records.size()
                 + size_estimate::of_page_ins(self.pages.messages),
             ..self.size
         }
@@ -202,6 +206,11 @@ impl Index {
                 self.add_operation(transaction, Operation::Remove { stored, reason });
             }
             Change::DeliveryState { stored, state } => self.set_state(stored, state),
+            Change::PutRecord(record) => {
+                self.delete_keyed(&record.key);
+                self.records.insert(record);
+            }
+            Change::DeleteRecord(key) => self.delete_keyed(&key),
             Change::Prepare(xid) => {
                 self.counters.prepared += 1;
                 let order = self.counters.prepared;
@@ -281,7 +290,11 @@ impl Index {
             return None;
         }
         let mut size = self.size;
-        size += SizeEstimate { references: bytes, unwritten: bytes, others: self.producers.size() };
+        size += SizeEstimate {
+            references: bytes,
+            unwritten: bytes,
+            others: self.producers.size() + self.records.size(),
+        };
         Some(size)
     }
 
@@ -332,6 +345,7 @@ impl Index {
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = Recovered {
             prepared: self.prepared(),
+            records: self.records.to_vec(),
             producers: self.producers.in_order().collect(),
             last_id: self.counters.last_id,
             ..Recovered::default()
@@ -464,6 +478,13 @@ impl Index {
             if queue.messages.is_empty() {
                 queue.messages.clear();
             }
+        }
+    }
+
+    /// Deletes a keyed record together with its message.
+    fn delete_keyed(&mut self, key: &str) {
+        if let Some(stored) = self.records.remove(key) {
+            self.remove(stored, RemoveReason::Discarded);
         }
     }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
-use corriere_store::{DeliveryState, PageSummary, StoreError, StoredId};
+use corriere_store::{DeliveryState, PageSummary, Record, StoreError, StoredId};
 
 use super::reader::read_page;
 use super::{Index, Operation, Reference, size_estimate};
@@ -296,6 +296,9 @@ impl Index {
                 // Inserting the entry accounts for the other half.
                 self.size.unwritten += size_estimate::PAGE_IN_BYTES / 2;
                 self.try_page_in(*stored)
+            }
+            Change::PutRecord(Record { key, .. }) | Change::DeleteRecord(key) => {
+                self.records.message_of(key).map_or(Ok(()), |stored| self.try_page_in(stored))
             }
             Change::Relocate(copy) => copy.ids().try_for_each(|stored| self.try_page_in(stored)),
             Change::Commit(id) => {

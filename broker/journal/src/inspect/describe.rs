@@ -2,7 +2,7 @@
 
 use corriere_core::Message;
 use corriere_core::message::{Body, DeliveryMode, Value};
-use corriere_store::{StoreTransaction, StoredId};
+use corriere_store::{Hold, Record, StoreTransaction, StoredId};
 use serde_json::{Map, Value as Json, json};
 
 use crate::index::{Owner, Reference, Snapshot};
@@ -55,10 +55,21 @@ pub(super) fn reference_json(
     line.insert("failed_deliveries".to_owned(), json!(state.failed_deliveries));
     line.insert("conversion_failed".to_owned(), json!(state.conversion_failed));
     line.insert("possibly_delivered".to_owned(), json!(state.possibly_delivered));
+    if let Some(hold) = state.hold {
+        let hold = match hold {
+            Hold::Parked => "parked",
+            Hold::Superseded => "superseded",
+        };
+        line.insert("hold".to_owned(), json!(hold));
+    }
     if let Some(not_before) = state.not_before {
         line.insert("not_before".to_owned(), json!(not_before.0));
     }
     line
+}
+
+pub(super) fn record_json(record: &Record) -> Json {
+    json!({ "record": &*record.key, "value": hexadecimal(&record.value), "message": record.message.map(|it| it.0) })
 }
 
 /// Adds a message's headers, properties and body to the JSON object `line`.

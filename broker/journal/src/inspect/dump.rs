@@ -25,7 +25,7 @@ pub struct DumpReport {
 }
 
 /// Writes each live message to `out` as one line of JSON. Messages in queues come first, followed by messages
-/// in durable subscriptions and then in prepared transactions.
+/// in durable subscriptions and then in prepared transactions. The keyed records come last.
 ///
 /// # Errors
 /// Fails if the directory cannot be opened or recovered, or if writing to `out` fails.
@@ -70,6 +70,9 @@ pub fn dump(
                 write(*stored, reference, snapshot.owner(reference.queue), Some(&name))?;
             }
         }
+    }
+    for record in &snapshot.records {
+        writeln!(out, "{}", describe::record_json(record)).map_err(InspectError::Output)?;
     }
     Ok(report)
 }

@@ -105,6 +105,9 @@ impl SegmentReport<'_> {
         if subscriptions > 0 {
             writeln!(out, "         {subscriptions} durable subscriptions")?;
         }
+        if !self.snapshot.records.is_empty() {
+            writeln!(out, "         {} keyed records", self.snapshot.records.len())?;
+        }
         let spares = segments.spares() as u64;
         writeln!(out, "         {}", format_count(spares, "spare", spares * segments.max_file_length()))?;
         let large = segments.large_files();

@@ -1,13 +1,13 @@
 //! Copies the readable contents of a corrupt store to a new directory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use corriere_store::fs::{FileSystem, Lock, OpenMode};
 use corriere_store::{
-    EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+    EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 
 use super::verify::{corruption_finding, missing_finding, torn_tail_finding};
@@ -21,7 +21,8 @@ use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::format::lsn::Lsn;
 use crate::index::reader::decode;
 use crate::index::{
-    Changes, CorruptPage, Index, Operation, Reference, Snapshot, TransactionChange, TransactionSnapshot,
+    Changes, CorruptPage, Index, Operation, Owner, Reference, Snapshot, TransactionChange,
+    TransactionSnapshot,
 };
 use crate::recovery::scan::length_error;
 use crate::segments::Segments;
@@ -41,7 +42,7 @@ pub struct RepairReport {
 }
 
 /// Copies all readable live messages to a new store in `dest`, which must be empty or not exist. Preserves
-/// message order, delivery state, statistics and prepared transactions. A corrupt record is skipped, and
+/// message order, delivery state, statistics, keyed records and prepared transactions. A corrupt record is skipped, and
 /// copying continues with the next intact record.
 ///
 /// If the checkpoint or an index page is unreadable, messages that were already consumed may reappear.
@@ -93,7 +94,8 @@ impl Salvage {
                     description: format!(
                         "cannot open the checkpoint: {error}; rebuilding from the journal, so \
                          consumed messages may reappear, and delivery counts and queue statistics \
-                         are recomputed"
+                         are recomputed; keyed records, such as the filters of MQTT sessions, may be outdated or \
+                         missing"
                     ),
                 });
                 (
@@ -193,6 +195,7 @@ impl Salvage {
                 commit_sends(&mut snapshot, transaction, view, report);
             }
         }
+        drop_unowned_retained(&mut snapshot, view, report);
         Ok(snapshot)
     }
 }
@@ -245,6 +248,19 @@ fn expand_pages(
         findings.push(Finding { file, offset, description });
     }
     Ok(index.take_changes())
+}
+
+/// Drops the retained messages whose keyed records are lost. A broker could neither find nor remove them.
+fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: &mut RepairReport) {
+    let is_retained = |owner: &Owner| matches!(owner, Owner::Queue(queue) if queue.name() == RETAINED_QUEUE);
+    let Some(&(queue, ..)) = snapshot.queues.iter().find(|(_, owner, _)| is_retained(owner)) else { return };
+    let owned: HashSet<_> = snapshot.records.iter().filter_map(|record| record.message).collect();
+    let unowned = snapshot.references.extract_if(.., |(id, it)| it.queue == queue && !owned.contains(&*id));
+    for (stored, reference) in unowned {
+        let (file, offset) = view.location(reference.lsn);
+        let description = format!("retained message {} is lost: no keyed record refers to it", stored.0);
+        report.lost.push(Finding { file, offset, description });
+    }
 }
 
 /// Returns the highest message id that has a large-message file, or 0 if there is none. The repaired store
@@ -370,6 +386,8 @@ impl Target {
         let references =
             references.into_iter().filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
         snapshot.references = references.collect();
+        let copied: HashSet<_> = snapshot.references.iter().map(|(stored, _)| *stored).collect();
+        snapshot.records.retain(|record| record.message.is_none_or(|stored| copied.contains(&stored)));
         for transaction in &mut snapshot.transactions {
             transaction.operations.retain_mut(|operation| match operation {
                 Operation::Send { reference, .. } => {
@@ -520,6 +538,7 @@ fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
             .map(|(stored, reference)| (stored, Some(reference)))
             .collect(),
         queues: snapshot.queues,
+        records: snapshot.records.into_iter().map(|it| (Arc::clone(&it.key), Some(it))).collect(),
         producers: snapshot.producers.into_iter().map(|(name, producer)| (name, Some(producer))).collect(),
         transactions: snapshot.transactions.into_iter().map(opened).collect(),
         ..Changes::default()

@@ -148,6 +148,7 @@ impl Submission {
                 Change::Remove { transaction: None, .. }
                     | Change::RemoveSubscription(_)
                     | Change::RemoveQueue(_)
+                    | Change::DeleteRecord(_)
                     | Change::SubscriptionOffline { .. }
                     | Change::DeliveryState { .. }
                     | Change::Rollback(_)

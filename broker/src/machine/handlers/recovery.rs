@@ -11,8 +11,7 @@ use corriere_core::time::Moment;
 use corriere_core::{Destination, Selector, TransactionId};
 use corriere_store::producers::split_user;
 use corriere_store::{
-    DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
-    StoredId,
+    Hold, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId,
 };
 
 use crate::config::BrokerConfig;
@@ -135,7 +134,7 @@ impl Machine {
                     self.timers.insert(not_before, Timer::Job(at));
                 }
             }
-            if message.state.not_before == Some(DeliveryState::SUPERSEDED)
+            if message.state.hold == Some(Hold::Superseded)
                 && let Some(index) = queue.backlog_mut().last_values_mut()
             {
                 index.recover_superseded(position);

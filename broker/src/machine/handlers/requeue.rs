@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::{DiscardReason, RedeliveryPolicy};
-use corriere_store::{DeliveryState, RemoveReason, StoreOperation};
+use corriere_store::{Hold, RemoveReason, StoreOperation};
 
 use crate::machine::budget::TIMER_COST;
 use crate::machine::errors::Expected;
@@ -129,7 +129,7 @@ impl Machine {
         let Some(entry) = queue.stored_entry(at.position) else { return };
         let mut state = entry.delivery_state(self.context.moment());
         if queue.backlog().is_superseded(at.position) {
-            state.not_before = Some(DeliveryState::SUPERSEDED);
+            state.hold = Some(Hold::Superseded);
         }
         self.writes.record(StoreOperation::DeliveryState { stored: entry.message().id(), state });
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
-use corriere_store::{Attempt, DeliveryState, RecoveredMessage};
+use corriere_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 
 use super::groups::{GroupKey, Hold};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
@@ -327,7 +327,7 @@ impl Entry {
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
     pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
-        let not_before = if self.is_due(now.steady) || self.is_backoff {
+        let not_before = if self.is_due(now.steady) || self.is_backoff || self.is_parked() {
             None
         } else {
             Some(now.to_wall(self.not_before))
@@ -338,6 +338,7 @@ impl Entry {
             since: not_before.map_or(Timestamp(0), |_| now.wall()),
             conversion_failed: self.conversion_failed,
             possibly_delivered: self.possibly_delivered,
+            hold: if self.is_parked() { Some(Hold::Parked) } else { None },
         }
     }
 

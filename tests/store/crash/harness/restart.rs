@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::Message;
 use corriere_store::fs::CrashMode;
-use corriere_store::{DeliveryState, Durability, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
+use corriere_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
 use crate::crash::disk::SteppedStore;
@@ -227,7 +227,7 @@ impl Harness {
             let messages = self.read(ids)?;
             self.coverage.recovered_messages += messages.len() as u64;
             for (message, state) in messages.iter().zip(queue.messages.iter().map(|it| it.state)) {
-                if state.not_before == Some(DeliveryState::PARKED) {
+                if state.hold == Some(Hold::Parked) {
                     if state.failed_deliveries == 0 || !queue.destination.name().starts_with("DLQ.") {
                         return Err(Violation(format!(
                             "{message:?} is parked without having failed in a DLQ"

@@ -223,7 +223,7 @@ fn repairing_a_randomly_corrupted_store_produces_a_valid_store() {
             (number >> 33) % limit
         };
         let damaged =
-            files.paths().into_iter().filter(|path| !path.ends_with("lock") && !path.ends_with("format-1"));
+            files.paths().into_iter().filter(|path| !path.ends_with("lock") && !path.ends_with("format-2"));
         for path in damaged.collect::<Vec<_>>() {
             let length = files.contents(&path).len() as u64;
             match below(8) {

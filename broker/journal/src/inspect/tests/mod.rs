@@ -106,6 +106,7 @@ fn mixed_store() -> SimFileSystem {
         since: Timestamp(999_000),
         conversion_failed: true,
         possibly_delivered: true,
+        hold: None,
     };
     run(&store, vec![StoreOperation::DeliveryState { stored: StoredId(11), state }]);
     run(&store, vec![append(34, 10, Some(local()))]);

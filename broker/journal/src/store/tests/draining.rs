@@ -208,6 +208,7 @@ impl Simulation {
             since: Timestamp(6),
             conversion_failed: true,
             possibly_delivered: true,
+            hold: None,
         };
         for stored in self.live.clone() {
             self.store.ok(vec![StoreOperation::DeliveryState { stored: StoredId(stored), state }]);

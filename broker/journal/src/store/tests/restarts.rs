@@ -28,6 +28,7 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
         since: Timestamp(40),
         conversion_failed: true,
         possibly_delivered: true,
+        hold: None,
     };
     let run = || {
         let store = TestStore::new();
