@@ -69,14 +69,14 @@ impl Housekeeper {
     pub(crate) fn run(
         &self,
         status: &Status,
-        interval: Duration,
+        interval: impl Fn() -> Duration,
         housekeep: impl Fn(),
         checkpoint: impl Fn(),
     ) {
         let mut last_checkpoint = Instant::now();
         loop {
             housekeep();
-            let started = Instant::now();
+            let (started, interval) = (Instant::now(), interval());
             let mut state = self.state.lock();
             let mut is_full;
             loop {

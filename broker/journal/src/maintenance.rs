@@ -102,7 +102,10 @@ impl Maintenance {
         }
         let live = self.live_bytes();
         let previous = replace(&mut *self.previous_round.lock(), live.clone());
-        let is_urgent = self.status.full().is_some() || self.segments.check_limit(1, 0).is_err();
+        // Sends already wait while the reserve is in use, because each user gets only a share of it.
+        let is_urgent = self.status.full().is_some()
+            || self.segments.check_limit(1, 0).is_err()
+            || self.segments.reserve_in_use().is_some();
         let mut sparse = self.segments.live();
         // Skip the active segment.
         sparse.pop();

@@ -149,5 +149,13 @@ fn run_housekeeper(core: &Core) {
         }
         core.housekeep();
     };
-    core.housekeeper.run(&core.status, core.options.cleanup_interval, housekeep, clean_up);
+    // Users who have filled their share of the reserve write nothing that would request a checkpoint.
+    let interval = || {
+        if core.reports_reserve.load(Ordering::Acquire) && core.segments.reserve_in_use().is_some() {
+            core.options.cleanup_interval.min(RETRY_INTERVAL)
+        } else {
+            core.options.cleanup_interval
+        }
+    };
+    core.housekeeper.run(&core.status, interval, housekeep, clean_up);
 }
