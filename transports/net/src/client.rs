@@ -17,6 +17,7 @@ use crate::network::Network;
 use crate::registry::Registration;
 #[cfg(feature = "security")]
 use crate::security::{ClientCertificate, Login, Principal, Validity};
+use crate::strangers::Stranger;
 use crate::user_id::UserIdConnection;
 
 /// The maximum length of a connection id and of a client id, which the broker copies for each consumer.
@@ -37,6 +38,7 @@ pub struct Client {
     stopping: watch::Receiver<bool>,
     eviction: Arc<Notify>,
     is_authenticated: AtomicBool,
+    stranger: Arc<Stranger>,
     takes_over: AtomicBool,
     account: Mutex<Account>,
     /// The identity that a server with its own accept loop has already verified.
@@ -54,6 +56,7 @@ impl Client {
     pub(crate) fn new(network: Network, peer: RemotePeer, stopping: watch::Receiver<bool>) -> Self {
         Self {
             account: Mutex::new(network.ledger().connection_account()),
+            stranger: Stranger::new(network.strangers()),
             network,
             peer,
             detected_protocol: OnceLock::new(),
@@ -171,6 +174,10 @@ impl Client {
         self.detected_protocol.get_or_init(|| name);
     }
 
+    pub(crate) fn stranger(&self) -> &Arc<Stranger> {
+        &self.stranger
+    }
+
     fn peer(&self) -> RemotePeer {
         let protocol = self.detected_protocol.get().copied().unwrap_or(self.peer.protocol);
         RemotePeer { protocol, ..self.peer.clone() }
@@ -206,8 +213,10 @@ impl Client {
             let login = self.verify(options).await?;
             self.log_in(&login.principal);
             self.is_authenticated.store(true, Ordering::Relaxed);
+            self.stranger.log_in();
             return Ok(Identity::new(login));
         }
+        self.stranger.log_in();
         Ok(Identity::default())
     }
 
@@ -315,6 +324,7 @@ impl Client {
             Some(RemotePeer { verified_user: user.clone(), account: Some(account), ..self.peer() });
         let inner = provider.connect(options, sink).await?;
         self.is_authenticated.store(true, Ordering::Relaxed);
+        self.stranger.log_in();
         Ok((Arc::new(UserIdConnection { inner, user, _charge }), registration))
     }
 }

@@ -33,6 +33,7 @@ mod registry;
 #[cfg(feature = "security")]
 pub mod security;
 mod source;
+mod strangers;
 mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -53,7 +54,7 @@ pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
-pub use network::{Network, NetworkOptions};
+pub use network::{Network, NetworkOptions, OutgoingPermit};
 pub use protocol::{ListenOptions, Protocol};
 pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;

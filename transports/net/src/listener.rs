@@ -6,6 +6,7 @@ pub(crate) mod datagram;
 use std::io;
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -229,8 +230,17 @@ impl<P: Protocol> AcceptLoop<P> {
         Client::new(self.network.clone(), peer, self.stopping.clone())
     }
 
-    async fn serve_client(&self, stream: Stream, client: Arc<Client>) {
-        let mut connection = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
+    async fn serve_client(&self, mut stream: Stream, client: Arc<Client>) {
+        stream.count_input_for(client.stranger());
+        let serving = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
+        let mut connection = pin!(async {
+            tokio::select! {
+                () = serving => {}
+                () = client.stranger().displaced() => {
+                    tracing::warn!(peer = %client.address(), "closing connection: too many unfinished large logins");
+                }
+            }
+        });
         if let Some(limit) = self.network.authentication_timeout() {
             if timeout(limit, &mut connection).await.is_ok() {
                 return;

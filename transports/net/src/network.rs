@@ -20,6 +20,7 @@ use crate::security::{
     ANONYMOUS, AuthenticationError, ClientCertificate, Login, Permission, Principal, Rule, Security,
     UsersError,
 };
+use crate::strangers::Strangers;
 #[cfg(feature = "tls")]
 use crate::tls::ServerTls;
 
@@ -87,10 +88,27 @@ struct State {
     max_connections: usize,
     connections: Arc<Semaphore>,
     rejections: Arc<Semaphore>,
+    outgoing: Arc<Semaphore>,
+    strangers: Arc<Strangers>,
     budgets: Budgets,
     registry: Arc<Registry>,
     ledger: Ledger,
     cluster_urls: OnceLock<watch::Sender<Vec<String>>>,
+}
+
+/// The right to keep one outgoing connection open. See `Network::reserve_outgoing`.
+#[derive(Debug)]
+pub struct OutgoingPermit {
+    outgoing: OwnedSemaphorePermit,
+    _connection: OwnedSemaphorePermit,
+}
+
+impl OutgoingPermit {
+    /// Returns whether others may be waiting, so that an idle connection should be closed.
+    #[must_use]
+    pub fn is_contended(&self) -> bool {
+        self.outgoing.semaphore().available_permits() == 0
+    }
 }
 
 impl Default for Network {
@@ -114,6 +132,8 @@ impl Network {
             max_connections,
             connections: semaphore(max_connections),
             rejections: semaphore(MAX_CONCURRENT_REJECTIONS),
+            outgoing: semaphore(max_connections.div_ceil(4)),
+            strangers: Arc::default(),
             budgets: Budgets::new(options.max_orphaned_send_bytes),
             registry: Arc::default(),
             cluster_urls: OnceLock::new(),
@@ -266,6 +286,22 @@ impl Network {
         })
     }
 
+    /// Waits until the broker may open a connection on behalf of a client. Such connections count towards the
+    /// connection limit, and can use a quarter of it. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Fails with the setting to raise if the connection limit has been reached.
+    #[doc(hidden)]
+    pub async fn reserve_outgoing(&self) -> Result<OutgoingPermit, String> {
+        let outgoing =
+            Arc::clone(&self.0.outgoing).acquire_owned().await.map_err(|error| error.to_string())?;
+        Ok(OutgoingPermit { outgoing, _connection: self.reserve_connection()? })
+    }
+
+    pub(crate) fn strangers(&self) -> &Arc<Strangers> {
+        &self.0.strangers
+    }
+
     pub(crate) fn reserve_rejection(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.rejections).try_acquire_owned().ok()
     }
@@ -410,4 +446,24 @@ pub(crate) fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn outgoing_connections_wait_for_each_other_and_leave_most_of_the_limit_to_clients() {
+        let network = Network::new(NetworkOptions { max_connections: 4, ..NetworkOptions::default() });
+        let first = network.reserve_outgoing().await.unwrap();
+        let mut second = pin!(network.reserve_outgoing());
+        assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        let clients: Vec<_> = (0..4).filter_map(|_| network.reserve_connection().ok()).collect();
+        assert_eq!(clients.len(), 3);
+        drop(first);
+        second.await.unwrap();
+    }
 }

@@ -14,7 +14,7 @@ use corriere_core::provider::TlsFiles;
 use corriere_core::soap::Version;
 use corriere_net::driver::Meter;
 use corriere_net::mapping::excerpt;
-use corriere_net::{Stream, tls};
+use corriere_net::{Network, OutgoingPermit, Stream, tls};
 use futures_util::StreamExt;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -66,10 +66,11 @@ struct Connection {
     sender: SendRequest<Body>,
     /// The task that owns the socket. It ends when the connection is dropped.
     _driver: JoinSet<hyper::Result<()>>,
+    permit: OutgoingPermit,
 }
 
 /// Posts the messages of `source` one at a time, until the broker ends the subscription.
-pub(super) async fn run(source: &Source, target: &Target, mut meter: Meter) {
+pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut meter: Meter) {
     let (mut idle, mut is_failing) = (None, false);
     loop {
         let wait = if idle.is_some() { IDLE_TIMEOUT } else { POLL_INTERVAL };
@@ -86,7 +87,7 @@ pub(super) async fn run(source: &Source, target: &Target, mut meter: Meter) {
         };
         // An outage says nothing about the message, so it waits here without using up its attempts.
         let connection = loop {
-            match in_time(Box::pin(target.reuse_or_connect(idle.take()))).await {
+            match Box::pin(target.reuse_or_connect(idle.take(), network)).await {
                 Ok(connection) => break connection,
                 Err(error) => target.report(source, &format!("cannot connect: {error}"), &mut is_failing),
             }
@@ -138,7 +139,9 @@ async fn post(
             _ => return Ok(()),
         }
     }
-    *idle = Some(connection);
+    if !connection.permit.is_contended() {
+        *idle = Some(connection);
+    }
     Ok(())
 }
 
@@ -173,12 +176,21 @@ impl Target {
         Ok(request.body(Body::from(envelope))?)
     }
 
-    async fn reuse_or_connect(&self, idle: Option<Connection>) -> Result<Connection, BoxError> {
+    async fn reuse_or_connect(
+        &self,
+        idle: Option<Connection>,
+        network: &Network,
+    ) -> Result<Connection, BoxError> {
         if let Some(mut connection) = idle
-            && connection.sender.ready().await.is_ok()
+            && matches!(timeout(PUSH_TIMEOUT, connection.sender.ready()).await, Ok(Ok(())))
         {
             return Ok(connection);
         }
+        let permit = network.reserve_outgoing().await?;
+        in_time(self.connect(permit)).await
+    }
+
+    async fn connect(&self, permit: OutgoingPermit) -> Result<Connection, BoxError> {
         let Origin { is_tls, host, port } = &self.origin;
         let socket = TcpStream::connect((host.as_str(), *port)).await?;
         socket.set_nodelay(true)?;
@@ -192,7 +204,7 @@ impl Target {
         let (sender, connection) = builder.handshake::<_, Body>(TokioIo::new(stream)).await?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
-        Ok(Connection { sender, _driver: driver })
+        Ok(Connection { sender, _driver: driver, permit })
     }
 }
 

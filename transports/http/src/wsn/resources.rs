@@ -107,10 +107,11 @@ impl Resources {
 
         let (resources, clock) = (Arc::downgrade(self), caller.context.broker.provider.clock());
         let (mut stopping, meter) = (caller.stopping(), caller.output_meter());
+        let network = caller.context.broker.network.clone();
         tokio::spawn(async move {
             let work = async {
                 match target {
-                    Some(target) => push::run(&source, &target, meter).await,
+                    Some(target) => push::run(&source, &target, &network, meter).await,
                     None => {
                         while !source.consumer.is_revoked() {
                             tokio::time::sleep(REVOCATION_INTERVAL).await;

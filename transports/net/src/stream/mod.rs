@@ -7,6 +7,7 @@ mod websocket_decoder;
 
 use std::io::{self, Cursor, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tokio::net::TcpStream;
 pub(crate) use self::websocket::Framed;
 #[cfg(feature = "websocket")]
 pub use self::websocket_decoder::fuzz_websocket;
+use crate::strangers::{Counted, Stranger};
 
 /// How long a client's socket stays open after an error is sent, so that the client can read the error.
 pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
@@ -32,6 +34,8 @@ pub struct Stream {
     transport: Transport,
     /// Bytes that were consumed during protocol detection. Reads return these bytes first.
     unread: Vec<u8>,
+    /// Counts the input of an accepted connection.
+    stranger: Option<Arc<Stranger>>,
 }
 
 #[derive(Debug)]
@@ -47,24 +51,28 @@ enum Transport {
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self { transport: Transport::Tcp(socket), unread: Vec::new() }
+        Self { transport: Transport::Tcp(socket), unread: Vec::new(), stranger: None }
     }
 }
 
 impl Stream {
+    pub(crate) fn count_input_for(&mut self, stranger: &Arc<Stranger>) {
+        self.stranger = Some(Arc::clone(stranger));
+    }
+
     #[cfg(feature = "tls")]
     pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
-        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
+        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new(), stranger: None }
     }
 
     #[cfg(feature = "websocket")]
     pub(crate) fn from_websocket(framed: Framed) -> Self {
-        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
+        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new(), stranger: None }
     }
 
     #[cfg(feature = "udp")]
     pub(crate) fn from_pipe(pipe: tokio::io::DuplexStream) -> Self {
-        Self { transport: Transport::Pipe(pipe), unread: Vec::new() }
+        Self { transport: Transport::Pipe(pipe), unread: Vec::new(), stranger: None }
     }
 
     /// Returns whether the bytes travel in WebSocket messages.
@@ -119,7 +127,8 @@ impl Stream {
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self.transport {
             Transport::Tcp(socket) => {
-                let (read, write) = socket.into_split();
+                let (reader, write) = socket.into_split();
+                let read = Counted { reader, stranger: self.stranger };
                 (Box::new(Cursor::new(self.unread).chain(read)), Box::new(write))
             }
             #[cfg(feature = "tls")]
@@ -156,13 +165,14 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { transport, unread } = self.get_mut();
+        let Self { transport, unread, stranger } = self.get_mut();
         if !unread.is_empty() {
             let rest = unread.split_off(unread.len().min(buffer.remaining()));
             buffer.put_slice(&std::mem::replace(unread, rest));
             return Poll::Ready(Ok(()));
         }
-        match transport {
+        let before = buffer.filled().len();
+        let poll = match transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_read(cx, buffer),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => Pin::new(stream).poll_read(cx, buffer).map(|result| match result {
@@ -174,7 +184,11 @@ impl AsyncRead for Stream {
             Transport::WebSocket(framed) => Pin::new(framed).poll_read(cx, buffer),
             #[cfg(feature = "udp")]
             Transport::Pipe(pipe) => Pin::new(pipe).poll_read(cx, buffer),
+        };
+        if let Some(stranger) = stranger {
+            stranger.count_input(buffer.filled().len() - before);
         }
+        poll
     }
 }
 

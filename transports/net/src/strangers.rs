@@ -1,0 +1,124 @@
+//! Bounds what the connections that have not logged in hold together.
+//!
+//! Each protocol limits the size of a frame before the login. Few logins come close to that limit, so only a fixed number
+//! of connections may. The oldest makes way for the next, so that stalled connections cannot keep a user out.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::sync::Notify;
+
+/// The input beyond which a login is large.
+const SMALL_LOGIN_BYTES: usize = 4_096;
+const MAX_LARGE_LOGINS: usize = 512;
+
+/// The connections with an unfinished large login, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct Strangers(Mutex<VecDeque<Weak<Stranger>>>);
+
+/// One connection, until it has logged in.
+#[derive(Debug)]
+pub(crate) struct Stranger {
+    all: Arc<Strangers>,
+    read_bytes: AtomicUsize,
+    has_logged_in: AtomicBool,
+    displacement: Notify,
+}
+
+impl Stranger {
+    pub(crate) fn new(all: &Arc<Strangers>) -> Arc<Self> {
+        Arc::new(Self {
+            all: Arc::clone(all),
+            read_bytes: AtomicUsize::new(0),
+            has_logged_in: AtomicBool::new(false),
+            displacement: Notify::new(),
+        })
+    }
+
+    pub(crate) fn log_in(&self) {
+        self.has_logged_in.store(true, Ordering::Relaxed);
+    }
+
+    fn has_logged_in(&self) -> bool {
+        self.has_logged_in.load(Ordering::Relaxed)
+    }
+
+    /// Completes when the connection must be closed to make way for a newer one.
+    pub(crate) async fn displaced(&self) {
+        self.displacement.notified().await;
+    }
+
+    pub(crate) fn count_input(self: &Arc<Self>, bytes: usize) {
+        if self.has_logged_in() {
+            return;
+        }
+        let before = self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let has_become_large = before <= SMALL_LOGIN_BYTES && before + bytes > SMALL_LOGIN_BYTES;
+        if !has_become_large {
+            return;
+        }
+        let mut large = self.all.0.lock();
+        large.retain(|it| it.upgrade().is_some_and(|it| !it.has_logged_in()));
+        large.push_back(Arc::downgrade(self));
+        if large.len() > MAX_LARGE_LOGINS
+            && let Some(oldest) = large.pop_front().and_then(|it| it.upgrade())
+        {
+            oldest.displacement.notify_one();
+        }
+    }
+}
+
+/// A reader whose input counts towards a [`Stranger`].
+pub(crate) struct Counted<R> {
+    pub(crate) reader: R,
+    pub(crate) stranger: Option<Arc<Stranger>>,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for Counted<R> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { reader, stranger } = self.get_mut();
+        let before = buffer.filled().len();
+        let poll = Pin::new(reader).poll_read(cx, buffer);
+        if let Some(stranger) = stranger {
+            stranger.count_input(buffer.filled().len() - before);
+        }
+        poll
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::Waker;
+
+    use super::*;
+
+    fn is_displaced(stranger: &Arc<Stranger>) -> bool {
+        pin!(stranger.displaced()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn only_the_oldest_unfinished_large_login_makes_way() {
+        let all = Arc::default();
+        let connect = |bytes| {
+            let stranger = Stranger::new(&all);
+            stranger.count_input(bytes);
+            stranger
+        };
+        let (small, user) = (connect(SMALL_LOGIN_BYTES), connect(60_000));
+        user.log_in();
+        let large: Vec<_> = (0..=MAX_LARGE_LOGINS).map(|_| connect(60_000)).collect();
+        assert!(is_displaced(&large[0]));
+        assert!(!large[1..].iter().chain([&small, &user]).any(is_displaced));
+    }
+}
