@@ -108,6 +108,14 @@ impl AuthorizedConnection {
                 .principal
                 .denial("may not create temporary destinations (`broker.temporary_destination_groups`)")),
             Command::Acceptor(AcceptorCommand::Mailbox(command)) => match &**command {
+                MailboxCommand::Open(open)
+                    if !open.expiry.is_zero() && !self.principal.has_any_permission() =>
+                {
+                    Err(self
+                        .principal
+                        .denial("has no permission on any destination, which a persistent session needs")
+                        .into())
+                }
                 MailboxCommand::Open(open) => match &open.will {
                     Some(will) => self.check_will(will),
                     None => Ok(()),

@@ -159,8 +159,14 @@ impl Principal {
         } else {
             sorted.is_empty() && permission != Permission::Admin
         };
-        let mut rules = sorted.iter().filter(|rule| rule.pattern.overlaps(destination));
-        let cause = match rules.find(|rule| rule.pattern.matches(destination) || !grants(rule)) {
+        let decides = |rule: &&Rule| {
+            let Some(pattern) = rule.pattern_for(self.user.as_deref()) else { return false };
+            if !pattern.overlaps(destination) {
+                return false;
+            }
+            if grants(rule) { pattern.matches(destination) } else { !rule.names_user() }
+        };
+        let cause = match sorted.iter().find(decides) {
             _ if self.is_revoked() => REVOKED.to_owned(),
             Some(rule) if grants(rule) => return Ok(()),
             Some(rule) => format!("rule `{}`", rule.name),
@@ -246,4 +252,41 @@ impl fmt::Display for Principal {
 #[must_use]
 pub fn scoped_name(user: impl fmt::Display, name: &str) -> Arc<str> {
     format!("{user}/{name}").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_core::DestinationPattern;
+
+    use super::*;
+
+    #[test]
+    fn user_in_a_pattern_is_one_literal_segment_and_only_grants() {
+        let rule = |pattern: &str, group: &str| Rule {
+            name: pattern.to_owned(),
+            pattern: DestinationPattern::topic(pattern).unwrap(),
+            read: vec![group.to_owned()],
+            write: Vec::new(),
+            admin: Vec::new(),
+        };
+        let rules =
+            vec![rule("site.{user}.>", "devices"), rule("site.hq.>", "staff"), rule("site.>", "staff")];
+        let rules = Rules::new(rules, Vec::new());
+        for (user, group, topic, expected) in [
+            (Some("a"), "devices", "site.a.>", true),
+            (Some("a"), "devices", "site.b.status", false),
+            (Some("a"), "devices", "site.*.status", false),
+            (Some("a.b"), "devices", "site.a/b.status", true),
+            (Some("a.b"), "devices", "site.a.b.status", false),
+            (Some("a/b"), "devices", "site.a/b.status", false),
+            (Some("*"), "devices", "site.a.status", false),
+            (Some("hq"), "devices", "site.hq.status", false),
+            (None, "devices", "site.anonymous.status", false),
+            (Some("ada"), "staff", "site.>", true),
+        ] {
+            let principal = Principal::new(user, &[group.to_owned()], &rules);
+            let may_read = principal.may(Permission::Read, &Destination::topic(topic).unwrap());
+            assert_eq!(may_read, expected, "{user:?} on {topic}");
+        }
+    }
 }

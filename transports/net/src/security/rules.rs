@@ -1,5 +1,6 @@
 //! The permission rules in force, and the connections that depend on them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +11,8 @@ use corriere_core::virtual_topics::VirtualTopics;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
+const USER_SEGMENT: &str = "{user}";
+
 /// An authorization rule that grants groups access to the destinations matching a pattern.
 ///
 /// The special group `*` contains every authenticated user. The special group `anonymous` contains all
@@ -19,6 +22,9 @@ pub struct Rule {
     /// The name that identifies the rule in errors and logs.
     pub name: String,
     /// The destinations to which the rule applies. Only the most specific matching rule applies.
+    ///
+    /// The segment `{user}` stands for the name of the authenticated user. Such a rule only grants: it is skipped for a
+    /// user to whom it does not give the permission.
     pub pattern: DestinationPattern,
     /// The groups with [`Permission::Read`](super::Permission::Read).
     pub read: Vec<String>,
@@ -26,6 +32,32 @@ pub struct Rule {
     pub write: Vec<String>,
     /// The groups with [`Permission::Admin`](super::Permission::Admin).
     pub admin: Vec<String>,
+}
+
+impl Rule {
+    pub(super) fn names_user(&self) -> bool {
+        self.pattern.as_destination().name().split('.').any(|segment| segment == USER_SEGMENT)
+    }
+
+    /// Returns the pattern as it applies to `user`, or `None` if it needs a name that cannot be one literal segment.
+    pub(super) fn pattern_for(&self, user: Option<&str>) -> Option<Cow<'_, DestinationPattern>> {
+        if !self.names_user() {
+            return Some(Cow::Borrowed(&self.pattern));
+        }
+        let user = user?;
+        if user.is_empty() || !user.chars().all(|it| it.is_alphanumeric() || "-_.@:=|".contains(it)) {
+            return None;
+        }
+        // A dot within a level of an MQTT topic is a slash too.
+        let template = self.pattern.as_destination();
+        let name = template.name().replace(USER_SEGMENT, &user.replace('.', "/"));
+        let pattern = if template.is_topic() {
+            DestinationPattern::topic(&name)
+        } else {
+            DestinationPattern::queue(&name)
+        };
+        pattern.ok().map(Cow::Owned)
+    }
 }
 
 /// A connection that depends on the rules.
@@ -102,6 +134,7 @@ impl Rules {
 
 fn sort_by_specificity(mut rules: Vec<Rule>) -> Vec<Rule> {
     let precedes = |a: &Rule, b: &Rule| a.pattern.is_more_specific_than(&b.pattern);
-    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)));
+    // A user must not get around the rule for a destination by having its name.
+    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)).then(a.names_user().cmp(&b.names_user())));
     rules
 }
