@@ -18,6 +18,11 @@ const MAX_REASON_BYTES: usize = 512;
 const CONNECT: u8 = 0x10;
 const PUBLISH: u8 = 0x30;
 const PUBREL: u8 = 0x62;
+const SUBSCRIBE: u8 = 0x82;
+const PINGREQ: u8 = 0xC0;
+const DUP: u8 = 0x08;
+/// The bit of the protocol level with which a Mosquitto bridge identifies itself.
+const BRIDGE: u8 = 0x80;
 const QOS_BITS: u8 = 0x06;
 const CLEAN_START: u8 = 0x02;
 const HAS_WILL: u8 = 0x04;
@@ -31,6 +36,7 @@ pub(crate) struct Codec {
     /// The size of the largest `PUBLISH` that the client accepts.
     max_outgoing_bytes: usize,
     sends_reasons: bool,
+    is_bridge: bool,
     pub(crate) output: Vec<u8>,
 }
 
@@ -41,6 +47,7 @@ impl Default for Codec {
             max_frame_bytes: SMALL_FRAME_BYTES,
             max_outgoing_bytes: usize::MAX,
             sends_reasons: true,
+            is_bridge: false,
             output: Vec::new(),
         }
     }
@@ -61,6 +68,10 @@ impl Codec {
         if self.version.is_none() {
             // A client with an unknown version is answered in the older one.
             self.version = Some(ProtocolVersion::MQTT3);
+            if let Some(level) = protocol_level(input) {
+                self.is_bridge = (*level & BRIDGE) != 0;
+                *level &= !BRIDGE;
+            }
             self.version = Some(VersionCodec.decode(input)?.ok_or_else(truncated)?);
         }
         let packet = if self.is_v5() {
@@ -68,7 +79,7 @@ impl Codec {
             let _ = normalize(input);
             v5::Codec::default().decode(input)?.ok_or_else(truncated)?.0
         } else {
-            upgrade(v3::Codec::default().decode(input)?.ok_or_else(truncated)?.0)?
+            upgrade(v3::Codec::default().decode(input)?.ok_or_else(truncated)?.0, self.is_bridge)?
         };
         if let Packet::Connect(connect) = &packet {
             self.max_outgoing_bytes = connect.max_packet_size.map_or(usize::MAX, |it| it.get() as usize);
@@ -101,6 +112,7 @@ impl Codec {
             return Err(too_large("a packet other than PUBLISH"));
         }
         let Some(body) = rest.get(..length) else { return Ok(false) };
+        self.check_reserved(first, body)?;
         if is_publish
             && self.is_v5()
             && let Some((topic_length, rest)) = body.split_first_chunk::<2>()
@@ -113,6 +125,17 @@ impl Codec {
             }
         }
         Ok(true)
+    }
+
+    /// Rejects the malformed packets that the library accepts.
+    fn check_reserved(&self, first: u8, body: &[u8]) -> Result {
+        let fault = match first {
+            PINGREQ if !body.is_empty() => "PINGREQ has a body",
+            SUBSCRIBE if !self.is_v5() && has_reserved_options(body) => "SUBSCRIBE sets reserved bits",
+            _ if (first & (0xF0 | DUP | QOS_BITS)) == (PUBLISH | DUP) => "a PUBLISH with QoS 0 sets DUP",
+            _ => return Ok(()),
+        };
+        Err(Error::new(Code::MalformedPacket, fault))
     }
 
     /// Appends `packet` to the output, unless the client's version has no such packet. Returns `false` for a
@@ -167,6 +190,27 @@ fn variable_length(bytes: &[u8]) -> Result<Option<(usize, &[u8])>> {
         }
     }
     Err(Error::new(Code::MalformedPacket, "a length has more than four bytes"))
+}
+
+/// Returns the protocol level of the `CONNECT` at the start of `input`.
+fn protocol_level(input: &mut [u8]) -> Option<&mut u8> {
+    let (body, _) = split_section(input.get_mut(1..)?)?;
+    let name_bytes = field_bytes(body)?;
+    body.get_mut(name_bytes)
+}
+
+/// Returns whether a filter in the body of an MQTT 3 `SUBSCRIBE` asks for more than a quality of service.
+fn has_reserved_options(body: &[u8]) -> bool {
+    let mut filters = body.get(2..).unwrap_or_default();
+    while let Some(length) = field_bytes(filters)
+        && let Some([options, rest @ ..]) = filters.get(length..)
+    {
+        if *options > 2 {
+            return true;
+        }
+        filters = rest;
+    }
+    false
 }
 
 /// Rewrites the values in the first packet of `input` that MQTT 5 allows and the library rejects.
@@ -233,7 +277,7 @@ fn field_bytes(bytes: &[u8]) -> Option<usize> {
 }
 
 /// Converts a packet of an MQTT 3 client.
-fn upgrade(packet: v3::Packet) -> Result<Packet> {
+fn upgrade(packet: v3::Packet, is_bridge: bool) -> Result<Packet> {
     let ack = |packet_id| v5::PublishAck { packet_id, ..v5::PublishAck::default() };
     let release = |packet_id| v5::PublishAck2 { packet_id, ..v5::PublishAck2::default() };
     Ok(match packet {
@@ -245,7 +289,17 @@ fn upgrade(packet: v3::Packet) -> Result<Packet> {
         v3::Packet::PublishComplete { packet_id } => Packet::PublishComplete(release(packet_id)),
         v3::Packet::Subscribe { packet_id, topic_filters } => {
             let with_options = |(filter, qos): (ByteString, QoS)| {
-                (filter, v5::SubscriptionOptions { qos, ..v5::SubscriptionOptions::default() })
+                // A bridge must not get its own messages back, and passes the retain flag on.
+                let no_local = is_bridge && !filter.starts_with("$share/");
+                (
+                    filter,
+                    v5::SubscriptionOptions {
+                        qos,
+                        no_local,
+                        retain_as_published: is_bridge,
+                        ..v5::SubscriptionOptions::default()
+                    },
+                )
             };
             let topic_filters = topic_filters.into_iter().map(with_options).collect();
             Packet::Subscribe(v5::Subscribe {
@@ -346,6 +400,26 @@ mod tests {
         assert_eq!(connect.last_will.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
         let Some(Packet::Publish(publish)) = codec.decode(&mut input).unwrap() else { panic!("no PUBLISH") };
         assert_eq!(publish.properties.unwrap().message_expiry_interval, Some(NonZeroU32::MAX));
+    }
+
+    #[test]
+    fn bridge_subscribes_without_echoes_and_keeps_the_retain_flag() {
+        let mut input = BytesMut::from(&b"\x10\x0d\0\x04MQTT\x84\0\0\0\0\x01b\x82\x06\0\x01\0\x01#\x01"[..]);
+        let mut codec = Codec::default();
+        assert!(matches!(codec.decode(&mut input), Ok(Some(Packet::Connect(_)))));
+        let Some(Packet::Subscribe(packet)) = codec.decode(&mut input).unwrap() else {
+            panic!("no SUBSCRIBE")
+        };
+        let options = packet.topic_filters[0].1;
+        assert!(options.no_local && options.retain_as_published);
+    }
+
+    #[test]
+    fn reserved_bits_and_bodies_are_malformed() {
+        for packet in [&b"\x82\x06\0\x01\0\x01#\x11"[..], b"\xc0\x01\0", b"\x38\x03\0\x01a"] {
+            let mut codec = Codec { version: Some(ProtocolVersion::MQTT3), ..Codec::default() };
+            assert_eq!(codec.decode(&mut BytesMut::from(packet)).unwrap_err().code, Code::MalformedPacket);
+        }
     }
 
     #[test]

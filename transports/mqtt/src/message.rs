@@ -170,7 +170,9 @@ fn is_reserved(name: &str) -> bool {
         name,
         "" | CLIENT_ID | USER_PROPERTIES | MAILBOX_STATE_KEY | Properties::CONTENT_TYPE | "content-type"
     );
-    let has_prefix = ["JMS", "ActiveMQ.", "bridge", "$corriere."].into_iter().any(|it| name.starts_with(it));
+    let has_prefix = ["JMS", "ActiveMQ.", "AMQ_SCHEDULE", "_AMQ_SCHED", "bridge", "$corriere."]
+        .into_iter()
+        .any(|it| name.starts_with(it));
     is_own || (has_prefix && name != GROUP_ID) || name.trim().eq_ignore_ascii_case(USER_ID)
 }
 

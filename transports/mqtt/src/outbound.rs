@@ -15,7 +15,7 @@ use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
 use corriere_core::{DiscardReason, SubscriptionId, Timestamp};
 use corriere_net::driver::Writer;
 use corriere_net::release_subscription;
-use rmqtt_codec::v5::{Packet, PublishAck2, QoS};
+use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason, QoS};
 
 use crate::codec::Codec;
 use crate::filters::Filters;
@@ -408,6 +408,16 @@ impl Outbound {
 
     /// Handles `PUBREC`.
     pub(crate) fn on_received(&mut self, id: NonZeroU16, link: &mut Link, codec: &mut Codec) {
+        if !self.flights.contains_key(&id) {
+            // The client keeps the packet id until it is released.
+            let reason_code = PublishAck2Reason::PacketIdNotFound;
+            codec.encode(Packet::PublishRelease(PublishAck2 {
+                packet_id: id,
+                reason_code,
+                ..PublishAck2::default()
+            }));
+            return;
+        }
         if self.flight(id, QoS::ExactlyOnce, Stage::Released).is_some() {
             return encode_release(id, codec);
         }
