@@ -113,8 +113,7 @@ impl AuthorizedConnection {
                 {
                     Err(self
                         .principal
-                        .denial("has no permission on any destination, which a persistent session needs")
-                        .into())
+                        .denial("has no permission on any destination, which a persistent session needs"))
                 }
                 MailboxCommand::Open(open) => match &open.will {
                     Some(will) => self.check_will(will),

@@ -36,7 +36,7 @@ pub struct Rule {
 
 impl Rule {
     pub(super) fn names_user(&self) -> bool {
-        self.pattern.as_destination().name().split('.').any(|segment| segment == USER_SEGMENT)
+        self.pattern.as_destination().name().contains(USER_SEGMENT)
     }
 
     /// Returns the pattern as it applies to `user`, or `None` if it needs a name that cannot be one literal segment.
