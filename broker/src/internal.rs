@@ -1,4 +1,4 @@
-//! The names of the queues in which the broker stores its own state. Clients can neither see nor use these queues.
+//! The names of the broker's own destinations, which clients cannot use.
 
 use corriere_core::Destination;
 use corriere_core::provider::{Command, ProviderError};
@@ -6,12 +6,6 @@ use corriere_store::job_id::JOB_QUEUE_PREFIX;
 pub(crate) use corriere_store::job_id::is_job_queue;
 
 const PREFIX: &str = "$corriere.";
-/// The internal queue that persists the ids used for duplicate detection (`_AMQ_DUPL_ID`), with one message
-/// per id.
-pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
-
-/// The internal queue that persists retained messages, wills and the state of mailboxes.
-pub(crate) const RECORD_QUEUE: &str = "$corriere.records";
 /// Percent-encodings of the characters that have a special meaning in a queue name.
 const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("*", "%2A"), (">", "%3E")];
 

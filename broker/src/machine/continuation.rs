@@ -7,10 +7,9 @@ use corriere_store::StoredId;
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
-use super::destinations::Swap;
+use super::destinations::{ReplayWrite, RetainedIds, Swap};
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
-use super::mailboxes::ReplayWrite;
-use super::records::Record;
+use super::mailboxes::MailboxWrite;
 use super::scheduler::Firing;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
@@ -40,15 +39,13 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
-    /// Make a record the current one of its key, and remove the record that it replaces.
-    Record(Box<Record>),
+    /// Let the retained message of a topic leave memory.
+    Retained(Destination, RetainedIds),
     /// Confirm a send or commit that has waited for the record of a retained message. It succeeds even if the record
     /// was rejected, because its messages have been enqueued.
     Enqueued(RequestId),
-    /// Reply to the request that has opened an existing mailbox.
-    MailboxResumed { mailbox: u64, request: RequestId },
-    /// Enqueue the will with this number and forget it, or try again later if the write failed.
-    Will { number: u64, routed: RoutedMessage },
+    /// Continue a change of a mailbox.
+    Mailbox(Box<MailboxWrite>),
     /// Enqueue the copies of retained messages in a mailbox, and continue their replay.
     Replay(Box<ReplayWrite>),
     /// Rename a durable subscription.

@@ -62,20 +62,6 @@ pub enum Input {
         /// The messages listed in the index page, or the read error.
         result: Result<Vec<RecoveredMessage>, StoreError>,
     },
-    /// The runtime has read some of the duplicate ids that were stored before the restart.
-    DuplicateIdsLoaded {
-        /// The internal messages in which the ids were stored, oldest first.
-        records: Vec<(StoredId, Arc<Message>)>,
-        /// Whether all ids have now been read.
-        is_last: bool,
-    },
-    /// The runtime has read some of the retained messages, wills and mailboxes that were stored before the restart.
-    RecordsLoaded {
-        /// The internal messages in which they were stored, oldest first.
-        records: Vec<(StoredId, Arc<Message>)>,
-        /// Whether all records have now been read.
-        is_last: bool,
-    },
     /// The write requested in [`Effects::spill`] has finished.
     Spilled {
         /// The number of messages that were written successfully. These are always the first messages in the

@@ -3,30 +3,39 @@
 //!
 //! A mailbox is the only subscription of a private topic, and each filter is a binding that forwards to that topic.
 //! The topic's name is a wildcard, so the broker treats it like the topic of any wildcard subscription: messages keep
-//! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in `records`.
+//! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::collections::LookupMap;
-use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter};
-use corriere_core::quota::Charge;
+use corriere_core::provider::{
+    MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxContents, MailboxFilter, ProviderError,
+};
+use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::time::Moment;
-use corriere_core::{Body, Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
-use corriere_store::StoredId;
+use corriere_core::{Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
+use corriere_store::codec::fields::{DecodeError, FieldReader};
+use corriere_store::{StoreOperation, decode_message, encode_message};
 use hashlink::DefaultHashBuilder;
 
+use super::accounts::Debit;
 use super::cache::RoutedMessage;
-use super::destinations::Replay;
 use super::footprint;
-use super::ids::{ConnectionKey, QueueKey, Target};
+use super::ids::{ConnectionKey, QueueKey, RequestId, Target};
+use super::records::{Fields, MailboxPart, RecordKey};
 
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
 pub(crate) const GROUP_MARKER: &str = "$corriere.group.";
 
-/// The size of an entry of the state without its value, including its key in `records`.
+/// The size of an entry of the state without its value, including its record.
 const STATE_ENTRY_BYTES: usize = 192;
+
+/// The most filters of one mailbox. Closing its connection visits all of them in one step.
+const MAX_FILTERS: usize = 10_000;
+/// The limit on the sum of [`branching_levels`], which bounds what a mailbox adds to the routing of a message.
+const MAX_BRANCHING_LEVELS: usize = 4_096;
 
 /// The topic and the group of a filter.
 pub(crate) type FilterKey = (Destination, Option<Arc<str>>);
@@ -40,28 +49,24 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    pub(crate) fn to_record(&self) -> Message {
-        let mut record = Message::new(Body::Empty);
-        record.headers_mut().destination = Some(self.settings.topic.clone());
-        let properties = record.properties_mut_unchecked();
-        properties.set_unchecked("offline", Value::Boolean(self.settings.collects_offline));
-        properties.set_unchecked("options", Value::Long(self.settings.options.cast_signed()));
-        if let (Some(group), Some(shared)) = (&self.settings.group, &self.shared) {
-            properties.set_unchecked("group", Value::String(Arc::clone(group)));
-            properties.set_unchecked("shared", Value::String(Arc::clone(shared)));
-        }
-        record
+    pub(crate) fn to_fields(&self) -> Fields {
+        Fields::default()
+            .text(self.settings.topic.name())
+            .option(self.settings.group.as_deref(), Fields::text)
+            .bool(self.settings.collects_offline)
+            .u64(self.settings.options)
+            .option(self.shared.as_deref(), Fields::text)
     }
 
-    pub(crate) fn recovered(id: u64, record: &Message) -> Option<Self> {
-        let text = |name: &str| record.properties().get(name).and_then(Value::as_str).map(Arc::<str>::from);
+    pub(crate) fn recovered(id: u64, value: &[u8]) -> Result<Self, DecodeError> {
+        let mut fields = FieldReader::new(value);
         let settings = MailboxFilter {
-            topic: record.headers().destination.clone()?,
-            group: text("group"),
-            collects_offline: record.property::<bool>("offline").ok()??,
-            options: number_in(record, "options")?,
+            topic: Destination::topic(fields.text()?).map_err(|_| "invalid filter")?,
+            group: fields.option(FieldReader::shared_text)?,
+            collects_offline: fields.bool()?,
+            options: fields.u64()?,
         };
-        Some(Self { id, settings, shared: text("shared") })
+        Ok(Self { id, settings, shared: fields.option(FieldReader::shared_text)? })
     }
 
     /// Returns the id under which advisories report the filter as a consumer. It is above the ids of real consumers.
@@ -78,38 +83,15 @@ impl Filter {
     }
 }
 
-impl Replay {
-    pub(crate) fn to_record(&self) -> Message {
-        let mut record = Message::new(Body::Empty);
-        record.headers_mut().destination = Some(self.filter.clone());
-        set_number(&mut record, "lastId", self.last_id.0);
-        if let Some(after) = &self.after {
-            record.properties_mut_unchecked().set_unchecked("after", Value::String(Arc::clone(after)));
-        }
-        record
-    }
-
-    pub(crate) fn recovered(record: &Message) -> Option<Self> {
-        Some(Self {
-            filter: record.headers().destination.clone()?,
-            after: record.properties().get("after").and_then(Value::as_str).map(Arc::<str>::from),
-            last_id: StoredId(number_in(record, "lastId")?),
-            is_stored: true,
-        })
-    }
-}
-
-/// A batch of a replay that is being written to the store.
+/// What follows when the store has completed a write for a mailbox.
 #[derive(Debug)]
-pub(crate) struct ReplayWrite {
-    pub(crate) mailbox: u64,
-    pub(crate) queue: QueueKey,
-    pub(crate) filter_id: u64,
-    /// The copies and the names of their topics.
-    pub(crate) copies: Vec<(Arc<str>, RoutedMessage)>,
-    /// The replay before and after the batch.
-    pub(crate) start: Replay,
-    pub(crate) rest: Option<Replay>,
+pub(crate) enum MailboxWrite {
+    /// Set or remove an entry of the state.
+    State { mailbox: u64, key: u32, value: Option<Bytes> },
+    /// Reply to the request that has opened an existing mailbox.
+    Resumed { mailbox: u64, request: RequestId },
+    /// Enqueue the will with this number and forget it, or try again later if the write failed.
+    Will { number: u64, routed: RoutedMessage },
 }
 
 #[derive(Debug)]
@@ -124,13 +106,11 @@ pub(crate) struct Mailbox {
     pub(crate) offline_since: Option<Timestamp>,
     /// The will of the last connection, while it waits for its delay.
     pub(crate) will: Option<u64>,
-    /// The ids of the filters that have not received all of their retained messages yet, and when that continues.
-    pub(crate) replays: BTreeMap<u64, Replay>,
-    pub(crate) replay_due: Option<Timestamp>,
-    /// The replays that have left `replays` for a [`ReplayWrite`]. [`Replay::last_id`] tells those of one filter apart.
-    pub(crate) writing_replays: LookupMap<u64, StoredId>,
     /// The filters are boxed because most mailboxes have few, and a map allocates room for eleven.
     filters: BTreeMap<FilterKey, Box<Filter>>,
+    branching_levels: usize,
+    /// The number of filters that collect messages offline.
+    reliable_filters: usize,
     /// The entries that have been stored.
     state: BTreeMap<u32, Bytes>,
     /// The size of the filters and the state.
@@ -148,10 +128,9 @@ impl Mailbox {
             expiry_millis: 0,
             offline_since: None,
             will: None,
-            replays: BTreeMap::new(),
-            replay_due: None,
-            writing_replays: LookupMap::new(),
             filters: BTreeMap::new(),
+            branching_levels: 0,
+            reliable_filters: 0,
             state: BTreeMap::new(),
             bytes: 0,
             charge: None,
@@ -162,28 +141,28 @@ impl Mailbox {
         self.offline_since?.0.checked_add(self.expiry_millis).map(Timestamp)
     }
 
-    pub(crate) fn lifetime_record(&self, now: Moment) -> Message {
-        let mut record = Message::new(Body::Empty);
-        set_number(&mut record, "expiry", self.expiry_millis);
-        if let Some(since) = self.offline_since {
-            set_number(&mut record, "offlineSince", now.to_wall(since).0);
-        }
-        record
+    pub(crate) fn lifetime(&self, now: Moment) -> Fields {
+        let since = self.offline_since.map(|since| now.to_wall(since).0);
+        Fields::default().u64(self.expiry_millis).option(since, Fields::u64)
     }
 
-    /// Applies a [`Self::lifetime_record`]. A connection that was open at a crash has ended `now`.
-    pub(crate) fn recover_lifetime(&mut self, record: &Message, now: Moment) {
-        self.expiry_millis = number_in(record, "expiry").unwrap_or(u64::MAX);
-        let since = number_in(record, "offlineSince").map_or(now.wall(), Timestamp);
+    /// Applies a [`Self::lifetime`]. A connection that was open at a crash has ended `now`.
+    pub(crate) fn recover_lifetime(&mut self, value: &[u8], now: Moment) -> Result<(), DecodeError> {
+        let mut fields = FieldReader::new(value);
+        self.expiry_millis = fields.u64()?;
+        let since = fields.option(FieldReader::u64)?.map_or(now.wall(), Timestamp);
         self.offline_since = Some(now.to_steady(since));
+        Ok(())
+    }
+
+    /// Returns the parts that have records if the mailbox is durable, apart from replays.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = MailboxPart> {
+        let filters = self.filters().map(|filter| MailboxPart::Filter(filter.id));
+        filters.chain(self.state.keys().copied().map(MailboxPart::State)).chain([MailboxPart::Lifetime])
     }
 
     pub(crate) fn filters(&self) -> impl Iterator<Item = &Filter> {
         self.filters.values().map(Box::as_ref)
-    }
-
-    pub(crate) fn filter_count(&self) -> usize {
-        self.filters.len()
     }
 
     pub(crate) fn filter(&self, key: &FilterKey) -> Option<&Filter> {
@@ -191,30 +170,24 @@ impl Mailbox {
     }
 
     pub(crate) fn insert_filter(&mut self, filter: Filter) {
-        let (key, bytes) = (key_of(&filter.settings), footprint::of_filter(&filter.settings));
-        if self.filters.insert(key, Box::new(filter)).is_none() {
-            self.resize(bytes, 0);
-        }
+        let key = key_of(&filter.settings);
+        self.remove_filter(&key);
+        self.resize(footprint::of_filter(&filter.settings), 0);
+        self.branching_levels += branching_levels(&filter.settings);
+        self.reliable_filters += usize::from(filter.settings.collects_offline);
+        self.filters.insert(key, Box::new(filter));
     }
 
     pub(crate) fn remove_filter(&mut self, key: &FilterKey) -> Option<Filter> {
         let filter = self.filters.remove(key)?;
         self.resize(0, footprint::of_filter(&filter.settings));
+        self.branching_levels -= branching_levels(&filter.settings);
+        self.reliable_filters -= usize::from(filter.settings.collects_offline);
         Some(*filter)
     }
 
-    /// Ends the replay to the filter `id`, if there is one. Returns whether it has a record.
-    pub(crate) fn cancel_replay(&mut self, id: u64) -> bool {
-        let is_stored = self.replays.remove(&id).is_some_and(|replay| replay.is_stored);
-        self.writing_replays.remove(&id).is_some() || is_stored
-    }
-
-    /// Applies a stored record of the state. `None` is a deletion.
-    pub(crate) fn set_state(&mut self, key: u32, record: Option<&Message>) {
-        let value = record.map(|record| match record.body() {
-            Body::Bytes(body) => Bytes::copy_from_slice(body.as_bytes()),
-            _ => Bytes::new(),
-        });
+    /// Applies a stored change of the state. `None` is a deletion.
+    pub(crate) fn set_state(&mut self, key: u32, value: Option<Bytes>) {
         let added = value.as_ref().map_or(0, |value| STATE_ENTRY_BYTES + value.len());
         let previous = match value {
             Some(value) => self.state.insert(key, value),
@@ -235,14 +208,42 @@ impl Mailbox {
         self.resize(0, 0);
     }
 
-    /// Returns how much the charge would grow with `bytes` more. The subscription itself pays for a small mailbox.
-    pub(crate) fn additional_weight(&self, bytes: usize) -> u64 {
-        footprint::weight(self.bytes + bytes) - footprint::weight(self.bytes)
+    /// Returns the quota to which the size of the mailbox counts.
+    pub(crate) fn resource(&self) -> Resource {
+        if self.is_durable { Resource::DurableSubscriptions } else { Resource::Consumers }
     }
 
-    /// Like [`Self::additional_weight`], for a new entry from `MAILBOX_STATE_KEY`.
-    pub(crate) fn state_entry_weight(&self) -> u64 {
-        self.additional_weight(STATE_ENTRY_BYTES)
+    /// Fails if `account` cannot pay for `bytes` more. The subscription itself pays for a small mailbox.
+    fn check_growth(&self, account: Option<&Account>, bytes: usize) -> Result<(), ProviderError> {
+        let weight = footprint::weight(self.bytes + bytes) - footprint::weight(self.bytes);
+        match account {
+            Some(account) if weight > 0 => account.check(self.resource(), weight),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_room_for_state(&self, account: Option<&Account>) -> Result<(), ProviderError> {
+        self.check_growth(account, STATE_ENTRY_BYTES)
+    }
+
+    pub(crate) fn check_room_for_filter(
+        &self,
+        account: Option<&Account>,
+        filter: &MailboxFilter,
+    ) -> Result<(), ProviderError> {
+        let reason = if self.filters.len() >= MAX_FILTERS {
+            format!("the session has reached the limit of {MAX_FILTERS} filters")
+        } else if self.branching_levels + branching_levels(filter) > MAX_BRANCHING_LEVELS {
+            format!("the session's filters with `+` would exceed {MAX_BRANCHING_LEVELS} levels in total")
+        } else {
+            return self.check_growth(account, footprint::of_filter(filter));
+        };
+        Err(ProviderError::QuotaExceeded { reason })
+    }
+
+    /// Returns whether a filter has asked for every persistent message, however slow the consumer is.
+    pub(crate) fn is_reliable(&self) -> bool {
+        self.reliable_filters > 0
     }
 
     fn resize(&mut self, added: usize, removed: usize) {
@@ -271,25 +272,18 @@ pub(crate) struct Will {
     /// `None` while the connection is open.
     pub(crate) due: Option<Timestamp>,
     pub(crate) charge: Option<Charge>,
+    /// What the record of a large will takes of a nearly full store.
+    pub(crate) debit: Option<Arc<Debit>>,
 }
 
 impl Will {
-    const MAILBOX: &str = "$corriere.mailbox";
-    const DELAY: &str = "$corriere.delay";
-
-    pub(crate) fn to_record(&self) -> Message {
-        let mut record = self.message.clone();
-        set_number(&mut record, Self::MAILBOX, self.mailbox);
-        set_number(&mut record, Self::DELAY, self.delay_millis);
-        record
-    }
-
-    pub(crate) fn recovered(record: &Message) -> Option<Self> {
-        let (mailbox, delay_millis) = (number_in(record, Self::MAILBOX)?, number_in(record, Self::DELAY)?);
-        let mut message = record.clone();
-        message.properties_mut_unchecked().remove(Self::MAILBOX);
-        message.properties_mut_unchecked().remove(Self::DELAY);
-        Some(Self { message, mailbox, delay_millis, due: None, charge: None })
+    pub(crate) fn to_record(&self, number: u64) -> Option<StoreOperation> {
+        let mut message = Vec::new();
+        encode_message(&mut message, &self.message)?;
+        Some(
+            RecordKey::Will(number)
+                .put(Fields::default().u64(self.mailbox).u64(self.delay_millis).bytes(&message)),
+        )
     }
 }
 
@@ -300,8 +294,6 @@ pub(crate) struct Mailboxes {
     wills: HashMap<u64, Box<Will>, DefaultHashBuilder>,
     /// The number of filters that refer to each group's shared subscription.
     members: LookupMap<Arc<str>, usize>,
-    /// The shared subscriptions that have lost their last member, and are deleted once they are settled.
-    abandoned: BTreeSet<Arc<str>>,
     /// The topics that exist only because a connection with a mailbox has published to them, oldest first.
     transient_topics: VecDeque<Target>,
     /// The last number of a mailbox, filter or will.
@@ -353,12 +345,34 @@ impl Mailboxes {
         self.attachments.get(&connection).copied()
     }
 
+    /// Returns the mailbox of `sender` and the entry that `message` adds to its state. See [`MAILBOX_STATE_KEY`].
+    pub(crate) fn state_entry_of(&self, sender: ConnectionKey, message: &Message) -> Option<(u64, u32)> {
+        let number = self.attachment(sender)?.mailbox;
+        let Value::Int(key) = message.properties().get(MAILBOX_STATE_KEY)? else { return None };
+        if !message.headers().is_persistent() || !self.get(number)?.is_durable {
+            return None;
+        }
+        Some((number, key.cast_unsigned()))
+    }
+
     pub(crate) fn detach(&mut self, connection: ConnectionKey) -> Option<Attachment> {
         self.attachments.remove(&connection)
     }
 
     pub(crate) fn insert_will(&mut self, number: u64, will: Will) {
         self.wills.insert(number, Box::new(will));
+    }
+
+    pub(crate) fn recover_will(&mut self, number: u64, value: &Bytes) -> Result<(), DecodeError> {
+        let mut fields = FieldReader::new(value);
+        let (mailbox, delay_millis) = (fields.u64()?, fields.u64()?);
+        let message = decode_message(&fields.shared_bytes(value)?).ok_or("invalid message")?;
+        self.reserve_number(number.max(mailbox));
+        self.insert_will(
+            number,
+            Will { message, mailbox, delay_millis, due: None, charge: None, debit: None },
+        );
+        Ok(())
     }
 
     pub(crate) fn will(&mut self, number: u64) -> Option<&mut Will> {
@@ -376,7 +390,6 @@ impl Mailboxes {
 
     pub(crate) fn join_group(&mut self, shared: &Arc<str>) {
         *self.members.entry(Arc::clone(shared)).or_default() += 1;
-        self.abandoned.remove(shared);
     }
 
     /// Returns `true` if the group has no member left.
@@ -385,17 +398,22 @@ impl Mailboxes {
             self.members.insert(Arc::clone(shared), count - 1);
             return false;
         }
-        self.abandoned.insert(Arc::clone(shared));
         true
     }
 
-    pub(crate) fn abandoned_groups(&mut self) -> &mut BTreeSet<Arc<str>> {
-        &mut self.abandoned
+    pub(crate) fn has_members(&self, shared: &str) -> bool {
+        self.members.contains_key(shared)
     }
 
     pub(crate) fn transient_topics(&mut self) -> &mut VecDeque<Target> {
         &mut self.transient_topics
     }
+}
+
+/// Returns the number of levels of a filter with a single-level wildcard. Any number of such filters can match one topic.
+fn branching_levels(filter: &MailboxFilter) -> usize {
+    let levels = || filter.topic.name().split('.');
+    if levels().any(|level| level == "*") { levels().count() } else { 0 }
 }
 
 pub(crate) fn key_of(filter: &MailboxFilter) -> FilterKey {
@@ -410,12 +428,4 @@ pub(crate) fn topic_of(number: u64) -> Option<Destination> {
 /// The inverse of [`topic_of`]. Returns `None` for any other destination.
 pub(crate) fn number_of(topic: &Destination) -> Option<u64> {
     topic.name().strip_prefix(MAILBOX_TOPIC_PREFIX)?.strip_suffix(".>")?.parse().ok()
-}
-
-fn set_number(record: &mut Message, name: &str, number: u64) {
-    record.properties_mut_unchecked().set_unchecked(name, Value::Long(number.cast_signed()));
-}
-
-fn number_in(record: &Message, name: &str) -> Option<u64> {
-    record.property::<i64>(name).ok()?.map(i64::cast_unsigned)
 }

@@ -5,7 +5,7 @@ use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
 use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
 
 use super::accounts::SpaceAccount;
-use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
+use super::admission::{Admission, DuplicateDetector, DuplicateIds};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
 use super::budget::{StepLimits, WorkBudget};
@@ -14,12 +14,11 @@ use super::clients::Clients;
 use super::clients::dispatch_marks::DispatchMarks;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Publications, RetainedMessages};
+use super::destinations::{Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages};
 use super::ids::{ConnectionKey, transaction_key};
 use super::mailboxes::Mailboxes;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
-use super::records::Records;
 use super::scheduler::Scheduler;
 use super::store_writes::StoreWrites;
 use super::tasks::Tasks;
@@ -70,15 +69,13 @@ pub struct Machine {
     pub(super) durables: DurableSubscriptions,
     pub(super) retained: RetainedMessages,
     pub(super) mailboxes: Mailboxes,
-    pub(super) records: Records,
+    pub(super) replays: Replays,
     pub(super) publications: Publications,
     pub(super) admission: Admission,
     pub(super) memory_account: SpaceAccount,
     pub(super) store_account: SpaceAccount,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
-    /// `None` unless the duplicate ids are still being loaded after a restart.
-    pub(super) held: Option<HeldInputs>,
     pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
@@ -102,16 +99,15 @@ impl Machine {
             attempts: AttemptTracker::default(),
             marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
-            retained: RetainedMessages::new(config.memory_limit),
+            retained: RetainedMessages::new(config.memory_limit, false),
             mailboxes: Mailboxes::default(),
-            records: Records::default(),
+            replays: Replays::default(),
             publications: Publications::default(),
             admission: Admission::new(config.send_timeout),
             memory_account: SpaceAccount::new(cache.terms()),
             store_account: SpaceAccount::default(),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
-            held: None,
             scheduler: Scheduler::new(&config),
             cache,
             pager: Pager::new(false, &config),

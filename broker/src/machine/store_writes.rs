@@ -40,6 +40,19 @@ pub(crate) struct Waiters<C> {
 
 type Unsubmitted<C> = (Vec<StoreOperation>, Waiters<C>);
 
+/// Operations and continuations that join the batch of a message, so that the store applies all or none.
+#[derive(Debug)]
+pub(crate) struct SideWrites<C> {
+    pub(crate) operations: Vec<StoreOperation>,
+    pub(crate) continuations: Vec<C>,
+}
+
+impl<C> Default for SideWrites<C> {
+    fn default() -> Self {
+        Self { operations: Vec::new(), continuations: Vec::new() }
+    }
+}
+
 /// A position in the lists of unsubmitted store batches. Used to find the batches that were added after that
 /// point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +69,7 @@ pub(crate) struct StoreWrites<C> {
     is_last_open: bool,
     /// The size at which a batch takes no further independent operations.
     max_operations: usize,
-    /// Batches that move or copy one message each. They are submitted after `batches`.
+    /// The batches that are submitted after `batches`. Most move or copy one message.
     transfers: Vec<Unsubmitted<C>>,
     in_flight: BTreeMap<BatchId, Waiters<C>>,
     appends_in_flight: usize,
@@ -112,6 +125,7 @@ impl<C: Continuation> StoreWrites<C> {
             operation,
             StoreOperation::Append { .. }
                 | StoreOperation::CreateSubscription { .. }
+                | StoreOperation::PutRecord(_)
                 | StoreOperation::Commit(_)
                 | StoreOperation::Prepare(_)
         );
@@ -135,6 +149,16 @@ impl<C: Continuation> StoreWrites<C> {
             operations.push(operation);
         }
         self.is_last_open = false;
+    }
+
+    /// Like [`Self::extend_last`], for any number of operations and their continuations.
+    pub(crate) fn join_last(&mut self, side: SideWrites<C>) {
+        for operation in side.operations {
+            self.extend_last(operation);
+        }
+        for continuation in side.continuations {
+            self.on_complete(continuation);
+        }
     }
 
     /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching `predicate`.
@@ -172,6 +196,14 @@ impl<C: Continuation> StoreWrites<C> {
     /// Records the `operations` that move or copy one message. They form a separate batch.
     pub(crate) fn record_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
         self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
+    }
+
+    /// Adds an operation that must follow everything that [`Self::record`] adds for the current input.
+    pub(crate) fn record_last(&mut self, operation: StoreOperation) {
+        match self.transfers.last_mut() {
+            Some((operations, waiters)) if waiters.continuations.is_empty() => operations.push(operation),
+            _ => self.transfers.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
+        }
     }
 
     /// Closes the current batch and returns a marker for the current position. `defer_confirmation` uses the

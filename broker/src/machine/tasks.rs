@@ -29,6 +29,12 @@ pub(crate) enum Task {
     UnblockFromStore,
     /// Repeats the moves to dead-letter queues that the store has rejected.
     RetryDeadLetters,
+    /// Adds retained messages to a new subscription.
+    Replay(QueueKey),
+    /// Forgets more of the duplicate ids that have expired.
+    ExpireDuplicateIds,
+    /// Searches for suspended schedules that can be resumed.
+    ReviewSuspendedJobs,
     /// Tells clients about advisories and deleted temporary destinations.
     Announce,
     /// Closes a connection that has too many unsettled deliveries.

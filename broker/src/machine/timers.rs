@@ -33,16 +33,19 @@ pub(crate) enum Timer {
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.
     ExpireDuplicateIds,
-    /// Continues the search for suspended schedules that can be resumed.
-    ReviewSuspendedJobs,
+    /// Continues to add retained messages to a subscription that had no room for them.
+    RetryReplay(QueueKey),
+    Mailbox(MailboxTimer),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum MailboxTimer {
     /// Publishes the will with this number.
     Will(u64),
     /// Deletes the mailbox with this number.
-    MailboxExpiry(u64),
-    /// Continues to add retained messages to the mailbox with this number.
-    ReplayRetained(u64),
-    /// Deletes the shared subscriptions of the groups of mailboxes that have no members.
-    DeleteGroups,
+    Expiry(u64),
+    /// Deletes the shared subscription of a group of mailboxes, unless it has members.
+    GroupExpiry(QueueKey),
 }
 
 /// The timers that follow one clock.
@@ -84,11 +87,9 @@ impl Timers {
         match timer {
             Timer::Expiry(_) | Timer::Job(_) => &mut self.wall.message_timers,
             Timer::PageExpiry(_) => &mut self.wall.timed,
-            Timer::SendTimeout(_)
-            | Timer::Redelivery(_)
-            | Timer::Will(_)
-            | Timer::ReplayRetained(_)
-            | Timer::MailboxExpiry(_) => &mut self.steady.message_timers,
+            Timer::SendTimeout(_) | Timer::Redelivery(_) | Timer::RetryReplay(_) | Timer::Mailbox(_) => {
+                &mut self.steady.message_timers
+            }
             _ => &mut self.steady.timed,
         }
     }

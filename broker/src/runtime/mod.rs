@@ -13,7 +13,6 @@ mod effects;
 mod executor;
 mod pending;
 mod recorder;
-mod records;
 pub(crate) mod registry;
 mod spill;
 mod state;
@@ -40,7 +39,6 @@ use tracing::span::EnteredSpan;
 
 use self::spill::SpillStore;
 use crate::config::BrokerConfig;
-use crate::internal::{DUPLICATE_ID_QUEUE, RECORD_QUEUE};
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Location, Machine, RequestId};
 use crate::schedule_guard::ScheduleGuard;
 use crate::status::operation_counts::OperationCounts;
@@ -103,19 +101,11 @@ impl BrokerRuntime {
                 runtime.on_store_event(event);
             }
         }))?;
-        let mut recovered = std::mem::take(&mut opened.recovered);
-        let [duplicate_ids, records] = [DUPLICATE_ID_QUEUE, RECORD_QUEUE]
-            .map(|name| recovered.queues.extract_if(.., |it| it.destination.name() == name).next());
+        let recovered = std::mem::take(&mut opened.recovered);
         let spill = start_spill_store(&mut config);
         let send_timeout = config.send_timeout;
         let schedule_guard = config.schedule_guard.clone();
-        let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.moment());
-        if duplicate_ids.is_some() {
-            machine.await_duplicate_ids();
-        }
-        if records.is_some() {
-            machine.await_records();
-        }
+        let machine = Machine::recovered(config, recovered, opened.can_load, clock.moment());
         let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
         let runtime = Arc::new_cyclic(|weak_self| Self {
@@ -154,16 +144,6 @@ impl BrokerRuntime {
         }
         // This first step also expires messages whose expiration passed while the broker was down.
         runtime.post(Input::StartCleanup);
-        if let Some(queue) = duplicate_ids {
-            runtime.spawn(records::load(Arc::downgrade(&runtime), queue, |records, is_last| {
-                Input::DuplicateIdsLoaded { records, is_last }
-            }));
-        }
-        if let Some(queue) = records {
-            runtime.spawn(records::load(Arc::downgrade(&runtime), queue, |records, is_last| {
-                Input::RecordsLoaded { records, is_last }
-            }));
-        }
         Ok(runtime)
     }
 

@@ -14,7 +14,7 @@ use corriere_core::provider::{
 };
 use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
 use corriere_store::{
-    EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    EnqueueReason, LifetimeStats, Recipient, Record, Recovered, RecoveredSubscription, ScanRange, StoreError,
     StoreOperation, StoredId,
 };
 
@@ -88,25 +88,21 @@ fn persistent_retained(name: &str, sequence: u64) -> Message {
     message
 }
 
-/// Returns the records that are in the store, oldest first.
-fn records(harness: &Harness) -> Vec<(StoredId, Arc<Message>)> {
+/// Returns the records that are in the store.
+fn records(harness: &Harness) -> Vec<Record> {
     let mut records = BTreeMap::new();
     for operation in &harness.operations {
         match operation {
-            StoreOperation::Append { stored, recipients, message, .. }
-                if recipients[0].destination.name() == "$corriere.records" =>
-            {
-                records.insert(*stored, Arc::clone(message));
-            }
-            StoreOperation::Remove { stored, .. } => drop(records.remove(stored)),
+            StoreOperation::PutRecord(record) => _ = records.insert(&record.key, record),
+            StoreOperation::DeleteRecord(key) => _ = records.remove(key),
             _ => {}
         }
     }
-    records.into_iter().collect()
+    records.into_values().cloned().collect()
 }
 
-/// Returns a broker that has recovered the subscriptions of `before`, and awaits the records.
-fn crash(before: &Harness) -> Harness {
+/// Returns a broker that has recovered the subscriptions and the records of `before`.
+fn restart(before: &Harness) -> Harness {
     let (mut subscriptions, mut removed, mut last_id) = (BTreeMap::new(), BTreeSet::new(), StoredId(0));
     for operation in &before.operations {
         match operation.clone() {
@@ -141,18 +137,11 @@ fn crash(before: &Harness) -> Harness {
         subscription.messages.retain(|message| !removed.contains(&message.stored));
     }
     let subscriptions = subscriptions.into_values().collect();
-    let recovered = Recovered { subscriptions, last_id, ..Recovered::default() };
-    let mut machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
-    machine.await_records();
+    let recovered = Recovered { subscriptions, last_id, records: records(before), ..Recovered::default() };
+    let machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
     let mut after = Harness::from_machine(machine);
     after.now = before.now;
     after.operations.clone_from(&before.operations);
-    after
-}
-
-fn restart(before: &Harness) -> Harness {
-    let mut after = crash(before);
-    after.step(Input::RecordsLoaded { records: records(before), is_last: true });
     after
 }
 
@@ -289,16 +278,12 @@ fn resuming_waits_for_the_sends_of_the_previous_connection() {
 }
 
 #[test]
-fn requests_wait_until_the_filters_are_recovered() {
+fn filters_collect_the_first_message_after_a_restart() {
     let mut harness = Harness::new();
     let (mailbox, _) = open(&mut harness, "device", durable());
     bind(&mut harness, mailbox, filter("a"));
 
-    let mut after = crash(&harness);
-    let request = after.submit(ConnectionKey(99), Command::Close);
-    assert_eq!(after.outcome(request), None);
-    after.step(Input::RecordsLoaded { records: records(&harness), is_last: true });
-    assert!(after.outcome(request).is_some());
+    let mut after = restart(&harness);
     let sender = after.connect();
     after.send(sender, message(&topic("a"), 1));
     let (mailbox, _) = open(&mut after, "device", durable());
@@ -428,7 +413,7 @@ fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
     let mut after = restart(&harness);
     let (mailbox, _) = open(&mut after, "device", durable());
     bind(&mut after, mailbox, filter("state.*"));
-    assert_eq!(sequences(&after.received(mailbox)), [3, 4]);
+    assert_eq!(receive_all(&mut after, mailbox), [3, 4]);
 }
 
 #[test]

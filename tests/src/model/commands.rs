@@ -56,8 +56,6 @@ impl Model {
             | Input::StoreReserve { .. }
             | Input::Scanned { .. }
             | Input::Spilled { .. }
-            | Input::DuplicateIdsLoaded { .. }
-            | Input::RecordsLoaded { .. }
             | Input::StartCleanup
             | Input::ResumeSchedules
             | Input::DeleteDestination { .. } => {}

@@ -44,8 +44,6 @@ impl Model {
             Input::Connect { .. } => true,
             Input::Disconnected { .. }
             | Input::Spilled { .. }
-            | Input::DuplicateIdsLoaded { .. }
-            | Input::RecordsLoaded { .. }
             | Input::StartCleanup
             | Input::ResumeSchedules
             | Input::DeleteDestination { .. }

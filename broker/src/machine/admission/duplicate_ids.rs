@@ -1,22 +1,24 @@
 //! Remembers the duplicate detection ids (`_AMQ_DUPL_ID`) that applications have recently sent to each
 //! destination.
 //!
-//! When a message is stored, its duplicate detection id is persisted as a *record*: an empty message in an
-//! internal queue. The record is written in the same batch and transaction as the original message. The
-//! internal queue exists only in the store, not in the state machine.
+//! The id of a stored message has a record, which is written in the batch of the message or of its transaction's commit.
+//! A prepare writes it too, with the name of its branch, so that the id is still claimed after a restart.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
-use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
-use corriere_store::producers::{USER_ID, sender, split_user};
-use corriere_store::{Addressee, EnqueueReason, Recipient, StoreOperation, StoreTransaction, StoredId};
+use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, TransactionId, Xid};
+use corriere_store::codec::fields::{DecodeError, FieldReader};
+use corriere_store::producers::sender;
+use corriere_store::{Recipient, StoreOperation};
 use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;
-use crate::internal::{self, DUPLICATE_ID_QUEUE};
+use crate::internal;
 use crate::machine::ids::TransactionKey;
+use crate::machine::records::{Fields, RecordKey};
 
 const MAX_ID_BYTES: usize = 512;
 const IMPORT_USER: &str = "$corriere.import";
@@ -66,37 +68,13 @@ impl DuplicateKey {
         Self { scope: Scope { destination, user: user.into() }, id }
     }
 
-    /// Returns the store operation that persists this key as an empty message (its *record*). The key is
-    /// encoded in the record's `send_id`. If the record is part of a prepared transaction, that id is all
-    /// that recovery returns.
-    pub(crate) fn to_record(
-        &self,
-        stored: StoredId,
-        now: Timestamp,
-        transaction: Option<StoreTransaction>,
-    ) -> Option<StoreOperation> {
-        let (queue, mut record) = (Destination::queue(DUPLICATE_ID_QUEUE).ok()?, Message::new(Body::Empty));
-        let headers = record.headers_mut();
-        headers.destination = Some(queue.clone());
-        headers.timestamp = now;
-        let Scope { destination, user } = &self.scope;
-        headers.message_id =
-            Some(MessageId { producer: format!("{destination}\n{}", self.id).into(), sequence: 0 });
-        if !user.is_empty() {
-            record.properties_mut_unchecked().set_unchecked(USER_ID, (&**user).into());
-        }
-        let (reason, message) = (EnqueueReason::MovedIn, Arc::new(record));
-        let recipients = [Addressee::queue(queue)].into();
-        Some(StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction })
+    pub(crate) fn new(destination: Destination, user: Box<str>, id: Arc<str>) -> Self {
+        Self { scope: Scope { destination, user }, id }
     }
 
-    pub(crate) fn from_record(send_id: &MessageId) -> Option<Self> {
-        let (user, key) = split_user(&send_id.producer);
-        let (destination, id) = key.split_once('\n')?;
-        Some(Self {
-            scope: Scope { destination: destination.parse().ok()?, user: user.into() },
-            id: id.into(),
-        })
+    pub(crate) fn record_key(&self) -> RecordKey {
+        let Self { scope: Scope { destination, user }, id } = self.clone();
+        RecordKey::DuplicateId { destination, user, id }
     }
 }
 
@@ -108,16 +86,53 @@ pub(crate) enum Claim {
     Transaction(TransactionKey),
 }
 
-/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time
-/// and, if it was persisted, its store id.
-type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
+/// What the store has, or will have, of a claimed id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Persistence {
+    /// Nothing, because the message is not stored either.
+    Never,
+    /// A record, if the claim succeeds.
+    OnSuccess,
+    /// The record of a prepared branch, which a rollback must delete.
+    Prepared,
+}
+
+/// The contents of a record.
+#[derive(Debug)]
+pub(crate) struct RecoveredId {
+    pub(crate) key: DuplicateKey,
+    /// The position among all records of duplicate ids, which decides the order of eviction.
+    pub(crate) number: u64,
+    pub(crate) time: Timestamp,
+    pub(crate) branch: Option<Xid>,
+}
+
+impl RecoveredId {
+    pub(crate) fn read(key: DuplicateKey, value: &[u8]) -> Result<Self, DecodeError> {
+        let mut fields = FieldReader::new(value);
+        let (number, time) = (fields.u64()?, Timestamp(fields.u64()?));
+        let branch = fields.option(|fields| {
+            Ok(Xid {
+                format: fields.u64()? as i32,
+                global: Bytes::copy_from_slice(fields.bytes()?),
+                branch: Bytes::copy_from_slice(fields.bytes()?),
+            })
+        })?;
+        Ok(Self { key, number, time, branch })
+    }
+}
+
+/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time and whether it has a record.
+type History = LinkedHashMap<Arc<str>, (Timestamp, bool)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateIds {
     accepted: LookupMap<Scope, History>,
-    /// Each claim has the id of its record, and its index in `by_transaction` if a transaction made it.
-    claims: LookupMap<DuplicateKey, (Claim, Option<StoredId>, usize)>,
+    claims: LookupMap<DuplicateKey, (Claim, Persistence)>,
     by_transaction: LookupMap<TransactionKey, Vec<DuplicateKey>>,
+    /// The forgotten ids that still have a record. They are deleted together, because each deletion costs an fsync.
+    forgotten: Vec<DuplicateKey>,
+    last_number: u64,
 }
 
 impl DuplicateIds {
@@ -130,66 +145,102 @@ impl DuplicateIds {
     }
 
     pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
-        self.claims.get(key).map(|(claim, ..)| claim)
+        self.claims.get(key).map(|(claim, _)| claim)
     }
 
-    /// Returns whether the transaction that claimed `key` has ended. A new transaction may already have its id.
-    pub(crate) fn is_being_settled(&self, key: &DuplicateKey) -> bool {
-        let Some((Claim::Transaction(transaction), _, index)) = self.claims.get(key) else { return false };
-        self.by_transaction.get(transaction).and_then(|keys| keys.get(*index)) != Some(key)
-    }
-
-    pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, record: Option<StoredId>) {
-        let mut index = 0;
+    pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, persistence: Persistence) {
         if let Claim::Transaction(transaction) = &claim {
-            let keys = self.by_transaction.entry(transaction.clone()).or_default();
-            index = keys.len();
-            keys.push(key.clone());
+            self.by_transaction.entry(transaction.clone()).or_default().push(key.clone());
         }
-        self.claims.insert(key, (claim, record, index));
+        self.claims.insert(key, (claim, persistence));
     }
 
-    /// Releases the duplicate id `key`, which a pending send or transaction had claimed. Returns the id of
-    /// its record in the store, if it has one.
-    pub(crate) fn release(&mut self, key: &DuplicateKey) -> Option<StoredId> {
-        self.claims.remove(key)?.1
+    /// Releases the duplicate id `key`, which a pending send or transaction had claimed.
+    pub(crate) fn release(&mut self, key: &DuplicateKey) -> Persistence {
+        self.claims.remove(key).map_or(Persistence::Never, |(_, persistence)| persistence)
     }
 
     pub(crate) fn take_keys_of(&mut self, transaction: &TransactionKey) -> Vec<DuplicateKey> {
         self.by_transaction.remove(transaction).unwrap_or_default()
     }
 
-    /// Remembers a duplicate id, keeping at most `capacity` ids per scope. `record` identifies the id's
-    /// store record, if it was persisted.
-    ///
-    /// If an older id is evicted or replaced, returns that id's store record, which the caller must remove.
-    pub(crate) fn accept(
-        &mut self,
-        key: DuplicateKey,
-        time: Timestamp,
-        record: Option<StoredId>,
-        capacity: usize,
-    ) -> Option<StoredId> {
-        let history = self.accepted.entry(key.scope).or_default();
-        let replaced = history.insert(key.id, (time, record));
-        let (_, displaced) = if history.len() > capacity { history.pop_front()?.1 } else { replaced? };
-        displaced
+    pub(crate) fn resume_numbers_after(&mut self, last: u64) {
+        self.last_number = last;
     }
 
-    /// Forgets up to `limit` expired duplicate detection ids. Returns one element per forgotten id: its store
-    /// id, or `None` if it was not persisted.
-    pub(crate) fn expire(
+    /// Returns the operation that stores `key`. `branch` is the transaction that is being prepared, if any.
+    pub(crate) fn next_record(
         &mut self,
-        is_expired: impl Fn(Timestamp) -> bool,
-        limit: usize,
-    ) -> Vec<Option<StoredId>> {
+        key: &DuplicateKey,
+        now: Timestamp,
+        branch: Option<&Xid>,
+    ) -> StoreOperation {
+        self.last_number += 1;
+        let add_branch =
+            |fields: Fields, xid: &Xid| fields.u64(xid.format as u64).bytes(&xid.global).bytes(&xid.branch);
+        key.record_key().put(Fields::default().u64(self.last_number).u64(now.0).option(branch, add_branch))
+    }
+
+    /// Returns the operations that store the ids of a transaction together with its commit or prepare.
+    pub(crate) fn records_of(
+        &mut self,
+        transaction: &TransactionKey,
+        is_prepare: bool,
+        now: Timestamp,
+    ) -> Vec<StoreOperation> {
+        let branch = match &transaction.1 {
+            TransactionId::Xa(xid) if is_prepare => Some(xid),
+            _ => None,
+        };
         let mut records = Vec::new();
-        self.accepted.retain(|_, history| {
-            while records.len() < limit && history.front().is_some_and(|(_, (time, _))| is_expired(*time)) {
-                records.extend(history.pop_front().map(|(_, (_, record))| record));
+        for key in self.by_transaction.get(transaction).cloned().unwrap_or_default() {
+            if let Some((_, persistence)) = self.claims.get_mut(&key)
+                && *persistence != Persistence::Never
+            {
+                if is_prepare {
+                    *persistence = Persistence::Prepared;
+                }
+                records.push(self.next_record(&key, now, branch));
+            }
+        }
+        records
+    }
+
+    /// Remembers a duplicate id, keeping at most `capacity` ids per scope.
+    pub(crate) fn accept(&mut self, key: DuplicateKey, time: Timestamp, has_record: bool, capacity: usize) {
+        let history = self.accepted.entry(key.scope.clone()).or_default();
+        let had_record = matches!(history.get(&key.id), Some((_, true)));
+        history.insert(key.id, (time, has_record || had_record));
+        if history.len() > capacity
+            && let Some((id, (_, true))) = history.pop_front()
+        {
+            self.forgotten.push(DuplicateKey { scope: key.scope, id });
+        }
+    }
+
+    /// Forgets up to `limit` expired ids, and returns their number.
+    pub(crate) fn expire(&mut self, is_expired: impl Fn(Timestamp) -> bool, limit: usize) -> usize {
+        let mut count = 0;
+        self.accepted.retain(|scope, history| {
+            while count < limit && history.front().is_some_and(|(_, (time, _))| is_expired(*time)) {
+                count += 1;
+                if let Some((id, (_, true))) = history.pop_front() {
+                    self.forgotten.push(DuplicateKey { scope: scope.clone(), id });
+                }
             }
             !history.is_empty()
         });
-        records
+        count
+    }
+
+    /// Returns the operations that delete the records of the forgotten ids, if there are at least `minimum`.
+    pub(crate) fn take_deletions(&mut self, minimum: usize) -> Vec<StoreOperation> {
+        if self.forgotten.len() < minimum {
+            return Vec::new();
+        }
+        let mut keys = std::mem::take(&mut self.forgotten);
+        // The record of an id that has been sent again belongs to the new message.
+        keys.retain(|key| self.accepted_at(key).is_none() && self.claim_of(key).is_none());
+        keys.iter().map(|key| key.record_key().delete()).collect()
     }
 }

@@ -11,7 +11,6 @@
 mod blocked_sends;
 mod dedup;
 mod duplicate_ids;
-mod held_inputs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,8 +22,7 @@ use corriere_core::{Destination, Timestamp};
 use blocked_sends::BlockedSends;
 pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Origin, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
-pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey};
-pub(crate) use held_inputs::HeldInputs;
+pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey, Persistence, RecoveredId};
 
 use super::ids::{ConnectionKey, RequestId};
 

@@ -199,7 +199,7 @@ impl Clients {
         let client_id =
             self.client_id(key).ok_or_else(|| ProviderError::NoClientId { name: name.to_string() })?;
         let name = SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) };
-        if name.is_shared() || name.is_placeholder() {
+        if name.is_shared() {
             return Err(ProviderError::Security { reason: format!("client id `{client_id}` is reserved") });
         }
         Ok(name)

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, Timestamp};
-use corriere_store::{RecoveredSubscription, SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
@@ -79,13 +79,11 @@ impl DurableSubscriptions {
         }
     }
 
-    /// Repeats the renames that are recorded among `subscriptions`. Call this before creating any subscription.
-    pub(crate) fn recover_renames(&mut self, subscriptions: &[RecoveredSubscription]) {
-        let records = subscriptions.iter().filter(|it| it.subscription.is_rename_record());
-        let mut swaps: Vec<_> = records.filter_map(|record| Swap::recovered(record).expected()).collect();
+    /// Repeats the stored renames. Call this after creating the subscriptions.
+    pub(crate) fn recover_renames(&mut self, mut swaps: Vec<Swap>, destinations: &mut Destinations) {
         swaps.sort_unstable_by_key(|swap| swap.number);
         for swap in &swaps {
-            self.renames.apply(swap);
+            self.end_rename(swap, true, destinations);
         }
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Publication {
     pub(crate) from: Option<ConnectionKey>,
     /// The subscriptions that have yet to be visited. Those created after the publication have greater keys.
     pub(crate) remaining: RangeInclusive<QueueKey>,
-    /// The scheduler's subscription limit at the time of the publication.
+    /// The subscription limit at the time of the publication.
     pub(crate) subscription_limit: Option<QueueKey>,
     /// Whether the message is known to have reached a queue.
     pub(crate) has_recipient: bool,
@@ -31,26 +31,43 @@ pub(crate) struct Publication {
 
 /// The unfinished publications of each topic, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Publications(LookupMap<TopicKey, VecDeque<Publication>>);
+pub(crate) struct Publications {
+    pending: LookupMap<TopicKey, VecDeque<Publication>>,
+    /// The newest subscription that may receive the message being enqueued, if that was sent with a delivery delay.
+    subscription_limit: Option<QueueKey>,
+}
 
 impl Publications {
+    pub(crate) fn subscription_limit(&self) -> Option<QueueKey> {
+        self.subscription_limit
+    }
+
+    pub(crate) fn set_subscription_limit(&mut self, newest: Option<QueueKey>) {
+        self.subscription_limit = newest;
+    }
+
+    /// Returns whether `subscription` was created too late to receive the message being enqueued.
+    pub(crate) fn excludes(&self, subscription: QueueKey) -> bool {
+        self.subscription_limit.is_some_and(|newest| subscription > newest)
+    }
+
     pub(crate) fn is_pending(&self, topic: TopicKey) -> bool {
-        self.0.contains_key(&topic)
+        self.pending.contains_key(&topic)
     }
 
     pub(crate) fn push_back(&mut self, topic: TopicKey, publication: Publication) {
-        self.0.entry(topic).or_default().push_back(publication);
+        self.pending.entry(topic).or_default().push_back(publication);
     }
 
     pub(crate) fn push_front(&mut self, topic: TopicKey, publication: Publication) {
-        self.0.entry(topic).or_default().push_front(publication);
+        self.pending.entry(topic).or_default().push_front(publication);
     }
 
     pub(crate) fn pop_front(&mut self, topic: TopicKey) -> Option<Publication> {
-        let pending = self.0.get_mut(&topic)?;
+        let pending = self.pending.get_mut(&topic)?;
         let first = pending.pop_front();
         if pending.is_empty() {
-            self.0.remove(&topic);
+            self.pending.remove(&topic);
         }
         first
     }

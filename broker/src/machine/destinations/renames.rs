@@ -2,18 +2,16 @@
 //!
 //! A store files every message under the name of its subscription, so a subscription keeps its *stored name* for
 //! life. Clients and operators use its *public name*. A rename swaps two public names, which leaves the old name free
-//! for a new subscription. The store records each swap as a placeholder subscription. One small write therefore
+//! for a new subscription. Each swap is a record. One small write therefore
 //! renames a subscription atomically in every kind of store.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use corriere_core::Destination;
 use corriere_core::collections::LookupMap;
-use corriere_store::{RecoveredSubscription, StoreOperation, SubscriptionName};
+use corriere_store::codec::fields::{DecodeError, FieldReader};
+use corriere_store::{StoreOperation, SubscriptionName};
 
-/// The topic of the placeholder subscriptions, which receive no messages.
-const TOPIC: &str = "$corriere.renames";
+use crate::machine::records::{Fields, RecordKey};
 
 /// An exchange of two public names.
 #[derive(Debug)]
@@ -29,31 +27,17 @@ impl Swap {
         &self.names[1]
     }
 
-    /// Returns the operation that stores the swap. The selector holds the four parts of the names, each as
-    /// `LENGTH:TEXT`.
-    pub(crate) fn store_operation(&self) -> Option<StoreOperation> {
-        let parts = self.names.iter().flat_map(|it| [&it.client_id, &it.name]);
-        let parts: Vec<_> = parts.map(|part| format!("{}:{part}", part.len())).collect();
-        Some(StoreOperation::CreateSubscription {
-            subscription: SubscriptionName::for_rename_record(self.number),
-            topic: Destination::topic(TOPIC).ok()?,
-            no_local: false,
-            selector: Some(parts.concat().into()),
-            shared: true,
-        })
+    pub(crate) fn to_record(&self) -> StoreOperation {
+        let [from, to] = &self.names;
+        RecordKey::Rename(self.number)
+            .put(Fields::default().text(&from.client_id).text(&from.name).text(&to.client_id).text(&to.name))
     }
 
-    /// The inverse of [`Swap::store_operation`].
-    pub(super) fn recovered(record: &RecoveredSubscription) -> Option<Self> {
-        let mut rest = record.selector.as_deref()?;
-        let mut part = || -> Option<Arc<str>> {
-            let (length, text) = rest.split_once(':')?;
-            let (part, after) = text.split_at_checked(length.parse().ok()?)?;
-            rest = after;
-            Some(part.into())
-        };
-        let mut name = || Some(SubscriptionName { client_id: part()?, name: part()? });
-        Some(Self { number: record.subscription.name.parse().ok()?, names: [name()?, name()?] })
+    pub(crate) fn recovered(number: u64, value: &[u8]) -> Result<Self, DecodeError> {
+        let mut fields = FieldReader::new(value);
+        let from = SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? };
+        let to = SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? };
+        Ok(Self { number, names: [from, to] })
     }
 }
 

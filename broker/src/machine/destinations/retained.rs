@@ -3,9 +3,9 @@
 //! Consumers cannot free retained messages, so these messages must not count towards the limit that blocks
 //! producers. They have separate budgets.
 //!
-//! The messages that a policy retains are a cache, from which the oldest are dropped. A *flagged* message, which was
-//! published with the `RETAIN` property, is stored (see `handlers/record.rs`) and never makes way for another topic's.
-//! Instead, a send that exceeds the budget is rejected.
+//! The *recent* messages that a policy retains are a cache, from which the oldest are dropped. A *flagged* message, which
+//! was published with the `RETAIN` property, never makes way for another topic's. It is stored with a record that
+//! describes it, and is then paged out and loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -14,90 +14,113 @@ use std::sync::Arc;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::{RETAIN, RETAINED};
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, Value};
-use corriere_store::StoredId;
+use corriere_core::{Destination, Message, MessageError, Timestamp, Value};
+use corriere_store::codec::fields::{DecodeError, FieldReader};
 use corriere_store::producers::sender;
+use corriere_store::{Addressee, EnqueueReason, RETAINED_QUEUE, Record, StoreOperation, StoredId};
+use hashlink::LinkedHashMap;
 
+use super::replays::Replay;
+use crate::machine::accounts::{Debit, OVERDRAFT_FACTOR};
 use crate::machine::budget::{COPY_COST, NAME_COST};
 use crate::machine::cache::ENTRY_BYTES;
+use crate::machine::errors::Expected;
+use crate::machine::ids::QueueKey;
+use crate::machine::records::{Fields, RecordKey};
 
-/// The budget of all policies, and that of each user's flagged messages, is `memory_limit / BUDGET_DIVISOR` bytes.
+/// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR` bytes.
 const BUDGET_DIVISOR: u64 = 8;
-/// The number of budgets that the flagged messages of all users can fill.
-const USER_BUDGETS: u64 = 4;
-/// How many times its budget a user can fill with messages that can no longer be rejected, such as wills and commits.
-const OVERDRAFT_FACTOR: u64 = 2;
+/// The number of users who can all reach their limit of flagged messages.
+const FULL_USERS: u64 = 4;
 
 /// The most topics that one call replays or expires, and the size at which a replay returns earlier.
 const BATCH_TOPICS: usize = 512;
-const BATCH_BYTES: usize = 256 * 1024;
-
-/// How far the flagged messages for a filter have been replayed.
-#[derive(Clone, Debug)]
-pub(crate) struct Replay {
-    pub(crate) filter: Destination,
-    /// The last topic that was visited.
-    pub(crate) after: Option<Arc<str>>,
-    /// The filter has received the messages with higher ids when they were published.
-    pub(crate) last_id: StoredId,
-    /// Whether the replay has a record, and its persistent copies are stored.
-    pub(crate) is_stored: bool,
-}
+const BATCH_BYTES: u64 = 256 * 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplayBatch {
     /// The messages and the names of their topics.
     pub(crate) messages: Vec<(Arc<str>, Arc<Message>)>,
-    pub(crate) visited_topics: usize,
+    /// The topics whose messages must be loaded before the replay can continue.
+    pub(crate) paged_out: Vec<Arc<str>>,
     /// `None` if the replay is complete.
     pub(crate) rest: Option<Replay>,
-    /// Whether the next message must wait for the store.
+    /// Whether the next message must wait for a write, or for room in the store.
     pub(crate) is_blocked: bool,
+    /// The work of finding and copying the messages.
+    pub(crate) cost: u64,
 }
 
-impl ReplayBatch {
-    /// Returns the work of finding and copying the messages.
-    pub(crate) fn cost(&self) -> u64 {
-        NAME_COST * (1 + self.visited_topics as u64) + COPY_COST * self.messages.len() as u64
-    }
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RetainedIds {
+    /// The id with which the message was routed. It tells whether a filter was bound before that.
+    pub(crate) routed: StoredId,
+    /// The id of the retained copy.
+    pub(crate) stored: StoredId,
+}
+
+#[derive(Debug)]
+struct Flagged {
+    /// The position among all retained messages, in the order of publication.
+    number: u64,
+    ids: RetainedIds,
+    size: u64,
+    is_persistent: bool,
+    expiration: Option<Timestamp>,
+    user: Box<str>,
+    /// `None` while the message is paged out.
+    body: Option<Arc<Message>>,
+    _debit: Option<Arc<Debit>>,
+}
+
+#[derive(Debug)]
+struct History {
+    topic: Destination,
+    flagged: Option<Flagged>,
+    /// The flagged messages that are being stored and have not been published, oldest first. Each has whether its
+    /// record is still in the right order with the others.
+    incoming: Vec<(RetainedIds, bool)>,
+    /// The recent messages and their positions, oldest first.
+    recent: VecDeque<(u64, Arc<Message>)>,
+}
+
+#[derive(Debug)]
+struct Load {
+    topic: Arc<str>,
+    size: u64,
+    waiters: BTreeSet<QueueKey>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct RetainedMessages {
-    /// The messages of all topics, keyed by a number that reflects the order of publication.
-    messages: LookupMap<u64, (Destination, Arc<Message>)>,
-    topics: BTreeMap<Arc<str>, (Destination, History)>,
-    /// The flagged messages of each topic whose records were written with the messages themselves, and which have not
-    /// been published yet. Oldest first.
-    early_writes: LookupMap<Arc<str>, VecDeque<Option<MessageId>>>,
-    /// The topics that have lost their flagged message, whose record has yet to be removed.
-    dropped: Vec<Arc<str>>,
+    topics: BTreeMap<Arc<str>, Box<History>>,
     last_number: u64,
-    /// The numbers and the size of the messages that policies retain.
-    recent: BTreeSet<u64>,
+    /// The topic of each recent message by its position, and the size of all.
+    recent: BTreeMap<u64, Arc<str>>,
     recent_bytes: u64,
     /// The size of the flagged messages, in total and for each sender.
     flagged_bytes: u64,
     user_bytes: LookupMap<Box<str>, u64>,
-    /// The expirations and numbers of the flagged messages that have a time to live.
-    expiring: BTreeSet<(Timestamp, u64)>,
+    /// The expirations and topics of the flagged messages that have a time to live.
+    expiring: BTreeSet<(Timestamp, Arc<str>)>,
+    /// The topics and sizes of the flagged messages that can be paged out, oldest first.
+    pageable: LinkedHashMap<Arc<str>, u64>,
+    pageable_bytes: u64,
+    loads: LookupMap<StoredId, Load>,
+    loading_bytes: u64,
+    write_count: u64,
+    can_load: bool,
     budget_bytes: u64,
-}
-
-#[derive(Debug, Default)]
-struct History {
-    /// The key in `RetainedMessages::messages` of the latest message published with the [`RETAIN`] property.
-    flagged: Option<u64>,
-    /// The id with which that message was routed, or after a restart that of its record. Both tell whether a filter
-    /// was bound before the message was published.
-    flagged_id: StoredId,
-    /// The most recent messages that were published without the `RETAIN` property, oldest first.
-    recent: VecDeque<u64>,
+    /// The size of the flagged messages that one user may have.
+    user_limit: u64,
 }
 
 impl RetainedMessages {
-    pub(crate) fn new(memory_limit: u64) -> Self {
-        Self { budget_bytes: memory_limit / BUDGET_DIVISOR, ..Self::default() }
+    pub(crate) fn new(memory_limit: u64, can_load: bool) -> Self {
+        let budget_bytes = memory_limit / BUDGET_DIVISOR;
+        // Only the description of a stored message stays in memory.
+        let user_limit = if can_load { memory_limit } else { budget_bytes };
+        Self { can_load, budget_bytes, user_limit, ..Self::default() }
     }
 
     pub(crate) fn budget_bytes(&self) -> u64 {
@@ -115,26 +138,17 @@ impl RetainedMessages {
     }
 
     /// Fails if the sender of the flagged `message` has no room to retain it on `topic`.
-    pub(crate) fn check_room(
-        &mut self,
-        topic: &Destination,
-        message: &Message,
-        now: Timestamp,
-    ) -> Result<(), ProviderError> {
-        for _ in 0..BATCH_TOPICS {
-            match self.expiring.first() {
-                Some(&(expiration, number)) if expiration < now => self.remove(number),
-                _ => break,
-            }
+    pub(crate) fn check_room(&self, topic: &Destination, message: &Message) -> Result<(), ProviderError> {
+        if self.growth(topic, message) > 0 {
+            Self::check_size("the message", flagged_size(topic, message), topic, self.budget_bytes)?;
         }
-        if self.fits(topic, message, self.budget_bytes) {
+        if self.fits(topic, message, self.user_limit) {
             return Ok(());
         }
-        Self::check_size("the message", flagged_size(topic, message), topic, self.budget_bytes)?;
         let reason = format!(
-            "cannot retain the message for {topic}: each user can retain {} bytes, an eighth of \
-             `broker.memory_limit`, and all users together {USER_BUDGETS} times as much",
-            self.budget_bytes
+            "cannot retain the message for {topic}: each user can retain {} bytes, and all users together \
+             {FULL_USERS} times as much; raise `broker.memory_limit`",
+            self.user_limit
         );
         Err(ProviderError::QuotaExceeded { reason })
     }
@@ -157,128 +171,381 @@ impl RetainedMessages {
         Err(MessageError::PropertyValue { name: RETAIN.to_owned(), reason }.into())
     }
 
-    /// Returns whether the flagged `message` fits if each user has `budget_bytes`. It always does if it is no larger
-    /// than the message that it replaces.
-    fn fits(&self, topic: &Destination, message: &Message, budget_bytes: u64) -> bool {
-        let replaced = self.flagged_number(topic.name()).and_then(|number| self.messages.get(&number));
-        let replaced_bytes = replaced.map_or(0, |(_, replaced)| flagged_size(topic, replaced));
-        let growth = flagged_size(topic, message).saturating_sub(replaced_bytes);
-        if growth == 0 || message.body().size() == 0 {
-            return true;
-        }
+    /// Returns whether there is room for a flagged message that can no longer be rejected, such as a will or a commit.
+    pub(crate) fn fits_overdraft(&self, topic: &Destination, message: &Message) -> bool {
+        self.fits(topic, message, self.user_limit.saturating_mul(OVERDRAFT_FACTOR))
+    }
+
+    fn fits(&self, topic: &Destination, message: &Message, user_limit: u64) -> bool {
+        let growth = self.growth(topic, message);
         let own_bytes = self.user_bytes.get(sender(message)).copied().unwrap_or(0);
-        own_bytes + growth <= budget_bytes
-            && self.flagged_bytes + growth <= budget_bytes.saturating_mul(USER_BUDGETS)
+        growth == 0
+            || (own_bytes + growth <= user_limit
+                && self.flagged_bytes + growth <= user_limit.saturating_mul(FULL_USERS))
     }
 
-    /// Makes the flagged `message` the retained message of `topic`. Returns `false` if it exceeds even the overdraft.
-    /// The topic then has no retained message, rather than an outdated one.
-    pub(crate) fn record_flagged(&mut self, topic: &Destination, message: &Message, id: StoredId) -> bool {
-        let message = to_retained(message);
-        let fits = self.fits(topic, &message, self.overdraft_bytes());
-        if fits && message.body().size() > 0 {
-            self.insert_flagged(topic, message, id);
-        } else if let Some(outdated) = self.flagged_number(topic.name()) {
-            self.remove(outdated);
+    /// Returns how much larger the flagged `message` is than the one that it replaces.
+    fn growth(&self, topic: &Destination, message: &Message) -> u64 {
+        if message.body().size() == 0 {
+            return 0;
         }
-        fits
+        flagged_size(topic, message).saturating_sub(self.flagged(topic.name()).map_or(0, |it| it.size))
     }
 
-    /// Restores a stored message, even if the memory limit is lower than before the restart.
-    pub(crate) fn recover(&mut self, topic: &Destination, message: &Message, id: StoredId) {
-        self.insert_flagged(topic, to_retained(message), id);
+    /// Returns the operations that store the flagged `message`. One without a body deletes the topic's message.
+    pub(crate) fn store_operations(
+        topic: &Destination,
+        message: &Message,
+        ids: RetainedIds,
+    ) -> Vec<StoreOperation> {
+        let key = RecordKey::Retained(topic.clone());
+        if message.body().size() == 0 {
+            return vec![key.delete()];
+        }
+        let Some(queue) = Destination::queue(RETAINED_QUEUE).ok().expected() else { return Vec::new() };
+        let append = StoreOperation::Append {
+            stored: ids.stored,
+            recipients: [Addressee::queue(queue)].into(),
+            // The message has been admitted, so a store that has filled up since must accept its copy.
+            reason: EnqueueReason::MovedIn,
+            message: to_retained(message),
+            delivery_time: None,
+            transaction: None,
+        };
+        let value = Fields::default()
+            .u64(ids.routed.0)
+            .u64(flagged_size(topic, message))
+            .bool(message.headers().is_persistent())
+            .option(message.headers().expiration.map(|time| time.0), Fields::u64)
+            .text(sender(message));
+        vec![
+            append,
+            StoreOperation::PutRecord(Record {
+                message: Some(ids.stored),
+                ..Record::new(key.to_string(), value)
+            }),
+        ]
     }
 
-    fn insert_flagged(&mut self, topic: &Destination, message: Message, id: StoredId) {
-        self.last_number += 1;
-        let (number, size) = (self.last_number, flagged_size(topic, &message));
-        self.flagged_bytes += size;
-        *self.user_bytes.entry(sender(&message).into()).or_default() += size;
-        if let Some(expiration) = message.headers().expiration {
-            self.expiring.insert((expiration, number));
+    /// Restores a stored message, even if the limit is lower than before the restart.
+    pub(crate) fn recover(
+        &mut self,
+        topic: &Destination,
+        value: &[u8],
+        stored: Option<StoredId>,
+    ) -> Result<(), DecodeError> {
+        let (mut fields, stored) = (FieldReader::new(value), stored.ok_or("the record has no message")?);
+        let flagged = Flagged {
+            number: stored.0,
+            ids: RetainedIds { routed: StoredId(fields.u64()?), stored },
+            size: fields.u64()?,
+            is_persistent: fields.bool()?,
+            expiration: fields.option(FieldReader::u64)?.map(Timestamp),
+            user: fields.text()?.into(),
+            body: None,
+            _debit: None,
+        };
+        self.insert_flagged(topic, flagged);
+        Ok(())
+    }
+
+    /// Makes the flagged `message` the retained message of `topic`. One without a body only removes the previous one.
+    pub(crate) fn set_flagged(
+        &mut self,
+        topic: &Destination,
+        message: &Message,
+        ids: RetainedIds,
+        debit: Option<Arc<Debit>>,
+    ) {
+        self.remove_flagged(topic.name());
+        if message.body().size() == 0 {
+            return;
         }
-        self.messages.insert(number, (topic.clone(), Arc::new(message)));
-        let history = self.history_mut(topic);
-        history.flagged_id = id;
-        if let Some(replaced) = history.flagged.replace(number) {
-            self.remove(replaced);
+        let flagged = Flagged {
+            number: self.last_number + 1,
+            ids,
+            size: flagged_size(topic, message),
+            is_persistent: message.headers().is_persistent(),
+            expiration: message.headers().expiration,
+            user: sender(message).into(),
+            body: Some(to_retained(message)),
+            _debit: debit,
+        };
+        self.insert_flagged(topic, flagged);
+    }
+
+    fn insert_flagged(&mut self, topic: &Destination, flagged: Flagged) {
+        self.last_number = self.last_number.max(flagged.number);
+        self.flagged_bytes += flagged.size;
+        *self.user_bytes.entry(flagged.user.clone()).or_default() += flagged.size;
+        if let Some(expiration) = flagged.expiration {
+            self.expiring.insert((expiration, topic.shared_name()));
         }
+        self.history_mut(topic).flagged = Some(flagged);
+    }
+
+    /// Returns the operation that deletes the message's record, unless an incoming message has replaced that already.
+    fn remove_flagged(&mut self, name: &str) -> Option<StoreOperation> {
+        let history = self.topics.get_mut(name)?;
+        let flagged = history.flagged.take()?;
+        let (topic, is_replaced) = (history.topic.clone(), !history.incoming.is_empty());
+        self.flagged_bytes -= flagged.size;
+        let left = self.user_bytes.remove(&flagged.user).unwrap_or(0) - flagged.size;
+        if left > 0 {
+            self.user_bytes.insert(flagged.user, left);
+        }
+        if let Some(expiration) = flagged.expiration {
+            self.expiring.remove(&(expiration, topic.shared_name()));
+        }
+        self.pageable_bytes -= self.pageable.remove(name).unwrap_or(0);
+        self.forget_if_empty(name);
+        if is_replaced { None } else { Some(RecordKey::Retained(topic).delete()) }
+    }
+
+    /// Removes some of the flagged messages that have expired. Returns the operations that delete their records.
+    pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<StoreOperation> {
+        let expired = self.expiring.iter().take_while(|(time, _)| *time < now).take(BATCH_TOPICS);
+        let topics: Vec<_> = expired.map(|(_, topic)| Arc::clone(topic)).collect();
+        topics.iter().filter_map(|topic| self.remove_flagged(topic)).collect()
+    }
+
+    /// Removes the messages of a physical destination. Returns the operation that deletes its record, if it has one.
+    pub(crate) fn clear(&mut self, destination: &Destination) -> Option<StoreOperation> {
+        if !destination.is_topic() {
+            return None;
+        }
+        self.keep_recent(destination.name(), 0);
+        self.remove_flagged(destination.name())
+    }
+
+    /// Notes that a flagged message is being stored before it is published.
+    pub(crate) fn add_incoming(&mut self, topic: &Destination, ids: RetainedIds) {
+        self.history_mut(topic).incoming.push((ids, true));
+    }
+
+    /// Returns the ids of the message that is being published, if its record has been written in the right order.
+    pub(crate) fn written_ids(&self, topic: &str, routed: StoredId) -> Option<RetainedIds> {
+        match self.topics.get(topic)?.incoming.first() {
+            Some(&(ids, true)) if ids.routed == routed => Some(ids),
+            _ => None,
+        }
+    }
+
+    /// Notes that a record is written for a message that has been published. It has overtaken any incoming messages, so
+    /// they must be written again for the store to end with the one that is published last.
+    pub(crate) fn note_late_write(&mut self, topic: &str) {
+        self.write_count += 1;
+        if let Some(history) = self.topics.get_mut(topic) {
+            for (_, is_in_order) in &mut history.incoming {
+                *is_in_order = false;
+            }
+        }
+    }
+
+    /// Returns how often [`Self::note_late_write`] has been called.
+    pub(crate) fn write_count(&self) -> u64 {
+        self.write_count
+    }
+
+    /// Ends the write of a flagged message. If that has failed, a published message stays in memory.
+    pub(crate) fn end_write(&mut self, topic: &Destination, ids: RetainedIds, is_stored: bool) {
+        let Some(history) = self.topics.get_mut(topic.name()) else { return };
+        history.incoming.retain(|(incoming, _)| *incoming != ids);
+        history.incoming.shrink_to_fit();
+        if is_stored
+            && self.can_load
+            && let Some(flagged) = &history.flagged
+            && flagged.ids == ids
+        {
+            self.pageable_bytes += flagged.size;
+            self.pageable.insert(topic.shared_name(), flagged.size);
+        }
+        self.forget_if_empty(topic.name());
+        self.page_out_excess();
+    }
+
+    pub(crate) fn page_out_excess(&mut self) {
+        while self.pageable_bytes > self.budget_bytes
+            && let Some((topic, size)) = self.pageable.pop_front()
+        {
+            self.pageable_bytes -= size;
+            if let Some(flagged) = self.topics.get_mut(&topic).and_then(|it| it.flagged.as_mut()).expected() {
+                flagged.body = None;
+            }
+        }
+    }
+
+    /// Makes `waiter` wait for the messages of `topics`. Returns the ids to load, or `None` if too much is being loaded.
+    pub(crate) fn begin_loads(&mut self, topics: Vec<Arc<str>>, waiter: QueueKey) -> Option<Vec<StoredId>> {
+        if self.loading_bytes > self.budget_bytes {
+            return None;
+        }
+        let mut new_ids = Vec::new();
+        for topic in topics {
+            let Some(&Flagged { ids, size, .. }) = self.flagged(&topic).expected() else { continue };
+            if let Some(load) = self.loads.get_mut(&ids.stored) {
+                load.waiters.insert(waiter);
+            } else {
+                self.loads.insert(ids.stored, Load { topic, size, waiters: BTreeSet::from([waiter]) });
+                self.loading_bytes += size;
+                new_ids.push(ids.stored);
+            }
+        }
+        Some(new_ids)
+    }
+
+    /// Ends the load of `stored`, if it is a retained message, and adds the subscriptions that can continue to `waiters`.
+    /// `body` is `None` if the load has failed. Returns the topic if it has no retained message because of that.
+    pub(crate) fn end_load(
+        &mut self,
+        stored: StoredId,
+        body: Option<&Arc<Message>>,
+        waiters: &mut BTreeSet<QueueKey>,
+    ) -> Option<Destination> {
+        let load = self.loads.remove(&stored)?;
+        self.loading_bytes -= load.size;
+        waiters.extend(load.waiters);
+        let history = self.topics.get_mut(&load.topic)?;
+        let flagged = history.flagged.as_mut().filter(|it| it.ids.stored == stored)?;
+        if let Some(body) = body {
+            flagged.body = Some(Arc::clone(body));
+            self.pageable_bytes += load.size;
+            self.pageable.insert(load.topic, load.size);
+            return None;
+        }
+        if !history.incoming.is_empty() {
+            // The store has already replaced the message.
+            return None;
+        }
+        // The record stays, because the next start may be able to read the message.
+        let topic = history.topic.clone();
+        self.remove_flagged(&load.topic);
+        Some(topic)
     }
 
     /// Adds a message to the `count` recent messages that the policy of `topic` retains. Returns `false` if a message
     /// had to be dropped to stay within the budget.
-    pub(crate) fn record_recent(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
-        self.last_number += 1;
-        let (number, size) = (self.last_number, message.size() as u64);
-        self.recent_bytes += size;
-        self.recent.insert(number);
-        self.messages.insert(number, (topic.clone(), Arc::clone(message)));
-        let history = self.history_mut(topic);
-        history.recent.push_back(number);
-        if history.recent.len() > count as usize
-            && let Some(&replaced) = history.recent.front()
-        {
-            self.remove(replaced);
-        }
-        let fits = self.recent_bytes <= self.budget_bytes;
+    pub(crate) fn add_recent(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
+        self.keep_recent(topic.name(), count.saturating_sub(1) as usize);
+        let size = message.size() as u64;
         if size > self.budget_bytes {
-            self.remove(number);
+            return false;
         }
+        self.last_number += 1;
+        let number = self.last_number;
+        self.recent_bytes += size;
+        self.recent.insert(number, topic.shared_name());
+        self.history_mut(topic).recent.push_back((number, Arc::clone(message)));
+        let fits = self.recent_bytes <= self.budget_bytes;
         while self.recent_bytes > self.budget_bytes
-            && let Some(&oldest) = self.recent.first()
+            && let Some((_, oldest)) = self.recent.pop_first()
         {
-            self.remove(oldest);
+            let count = self.topics.get(&oldest).map_or(0, |it| it.recent.len());
+            self.keep_recent(&oldest, count.saturating_sub(1));
         }
         fits
     }
 
+    /// Drops all but the newest `count` recent messages of `topic`.
+    fn keep_recent(&mut self, topic: &str, count: usize) {
+        let Some(history) = self.topics.get_mut(topic) else { return };
+        while history.recent.len() > count
+            && let Some((number, message)) = history.recent.pop_front()
+        {
+            self.recent.remove(&number);
+            self.recent_bytes -= message.size() as u64;
+        }
+        self.forget_if_empty(topic);
+    }
+
     fn history_mut(&mut self, topic: &Destination) -> &mut History {
-        &mut self.topics.entry(topic.shared_name()).or_insert_with(|| (topic.clone(), History::default())).1
+        self.topics.entry(topic.shared_name()).or_insert_with(|| {
+            Box::new(History {
+                topic: topic.clone(),
+                flagged: None,
+                incoming: Vec::new(),
+                recent: VecDeque::new(),
+            })
+        })
     }
 
-    fn flagged_number(&self, topic: &str) -> Option<u64> {
-        self.topics.get(topic)?.1.flagged
+    fn forget_if_empty(&mut self, topic: &str) {
+        if self
+            .topics
+            .get(topic)
+            .is_some_and(|it| it.flagged.is_none() && it.incoming.is_empty() && it.recent.is_empty())
+        {
+            self.topics.remove(topic);
+        }
     }
 
-    /// Returns the retained messages of all topics that match `destination`, in publication order.
-    pub(crate) fn matching(&self, destination: &Destination) -> Vec<Arc<Message>> {
-        let numbers = self.numbers(destination);
-        numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()
+    fn flagged(&self, topic: &str) -> Option<&Flagged> {
+        self.topics.get(topic)?.flagged.as_ref()
+    }
+
+    /// Returns the number of flagged messages on the topics that match `destination`.
+    pub(crate) fn count_flagged(&self, destination: &Destination) -> u64 {
+        self.histories(destination).filter(|it| it.flagged.is_some()).count() as u64
+    }
+
+    /// Returns the retained messages of all topics that match `destination`, in publication order, and whether those
+    /// are all. If any flagged message is paged out, the flagged ones are left to a [`Replay`].
+    pub(crate) fn matching(&self, destination: &Destination) -> (Vec<Arc<Message>>, bool) {
+        let flagged = self.histories(destination).filter_map(|it| it.flagged.as_ref());
+        let flagged: Option<Vec<_>> = flagged.map(|it| Some((it.number, it.body.clone()?))).collect();
+        let is_complete = flagged.is_some();
+        let mut found = flagged.unwrap_or_default();
+        found.extend(self.histories(destination).flat_map(|it| it.recent.iter().cloned()));
+        found.sort_unstable_by_key(|(number, _)| *number);
+        (found.into_iter().map(|(_, message)| message).collect(), is_complete)
     }
 
     /// Returns the next flagged messages of `replay`. Those that must be stored need at most `store_bytes` together.
     pub(crate) fn continue_replay(&self, replay: &Replay, mut store_bytes: u64) -> ReplayBatch {
-        let (mut batch, mut found, mut bytes) = (ReplayBatch::default(), BTreeMap::new(), 0);
-        let (mut last_visited, mut is_complete) = (None, true);
-        for (topic, history) in self.candidates(&replay.filter, replay.after.as_deref()) {
-            if let Some(number) = history.flagged
-                && history.flagged_id <= replay.last_id
-                && replay.filter.includes(topic)
-                && let Some((_, message)) = self.messages.get(&number)
-            {
-                let is_stored = replay.is_stored && message.headers().is_persistent();
-                let needed = if is_stored { message.size() as u64 + ENTRY_BYTES } else { 0 };
-                // If the message is about to be replaced, its copy could arrive after the newer one.
-                if needed > store_bytes || self.early_writes.contains_key(topic.name()) {
-                    (batch.is_blocked, is_complete) = (true, false);
-                    break;
-                }
-                store_bytes -= needed;
-                bytes += message.size();
-                found.insert(number, (topic.shared_name(), Arc::clone(message)));
-            }
-            batch.visited_topics += 1;
-            last_visited = Some(topic);
-            if batch.visited_topics >= BATCH_TOPICS || bytes >= BATCH_BYTES {
+        let mut batch = ReplayBatch { cost: NAME_COST, ..ReplayBatch::default() };
+        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        let (mut rest, mut is_complete) = (replay.clone(), true);
+        for (index, history) in self.candidates(&replay.filter, replay.after.as_deref()).enumerate() {
+            if index == BATCH_TOPICS || bytes >= BATCH_BYTES {
                 is_complete = false;
                 break;
             }
-        }
-        if !is_complete {
-            let mut rest = replay.clone();
-            if let Some(topic) = last_visited {
-                rest.after = Some(topic.shared_name());
+            batch.cost += NAME_COST;
+            let wants =
+                |ids: RetainedIds| ids.routed <= replay.last_id && replay.filter.includes(&history.topic);
+            let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
+            let needed = match flagged {
+                Some(flagged) if flagged.is_persistent && replay.record.is_some() => {
+                    flagged.size + ENTRY_BYTES
+                }
+                _ => 0,
+            };
+            // An incoming message that was routed before the filter was bound can reach it only through the replay. A
+            // later one could overtake the copy of the message that it replaces.
+            let awaits_write =
+                history.incoming.first().is_some_and(|(ids, _)| flagged.is_some() || wants(*ids));
+            if awaits_write || needed > store_bytes {
+                (batch.is_blocked, is_complete) = (true, false);
+                break;
             }
+            store_bytes -= needed;
+            if let Some(flagged) = flagged {
+                bytes += flagged.size;
+                match &flagged.body {
+                    None => batch.paged_out.push(history.topic.shared_name()),
+                    Some(body) if batch.paged_out.is_empty() => {
+                        batch.cost += COPY_COST;
+                        found.insert(flagged.number, (history.topic.shared_name(), Arc::clone(body)));
+                    }
+                    // The search goes on only to load the rest of the batch at once.
+                    Some(_) => {}
+                }
+            }
+            if batch.paged_out.is_empty() {
+                rest.after = Some(history.topic.shared_name());
+            }
+        }
+        if !is_complete || !batch.paged_out.is_empty() {
             batch.rest = Some(rest);
         }
         batch.messages = found.into_values().collect();
@@ -287,39 +554,11 @@ impl RetainedMessages {
 
     /// Returns whether `topic` still has a flagged message that was published before `replay` began.
     pub(crate) fn is_current(&self, topic: &str, replay: &Replay) -> bool {
-        self.topics.get(topic).is_some_and(|(_, it)| it.flagged.is_some() && it.flagged_id <= replay.last_id)
+        self.flagged(topic).is_some_and(|it| it.ids.routed <= replay.last_id)
     }
 
-    pub(crate) fn has_flagged(&self, topic: &str) -> bool {
-        self.flagged_number(topic).is_some()
-    }
-
-    pub(crate) fn take_dropped(&mut self) -> Vec<Arc<str>> {
-        std::mem::take(&mut self.dropped)
-    }
-
-    pub(crate) fn note_early_write(&mut self, topic: &Arc<str>, message: &Message) {
-        let ids = self.early_writes.entry(Arc::clone(topic)).or_default();
-        ids.push_back(message.headers().message_id.clone());
-    }
-
-    /// Returns whether the record of `message` has been written. If another message has overtaken the stored ones,
-    /// all are written again, so that the store ends with the message that is published last.
-    pub(crate) fn take_early_write(&mut self, topic: &str, message: &Message) -> bool {
-        let Some(ids) = self.early_writes.get_mut(topic) else { return false };
-        let is_written = ids.pop_front().is_some_and(|id| id == message.headers().message_id);
-        if !is_written || ids.is_empty() {
-            self.early_writes.remove(topic);
-        }
-        is_written
-    }
-
-    pub(crate) fn forget_early_writes(&mut self, topic: &str) {
-        self.early_writes.remove(topic);
-    }
-
-    pub(crate) fn clear(&mut self, topic: &Destination) {
-        self.numbers(topic).into_iter().for_each(|number| self.remove(number));
+    fn histories<'a>(&'a self, destination: &'a Destination) -> impl Iterator<Item = &'a History> {
+        self.candidates(destination, None).filter(move |it| destination.includes(&it.topic))
     }
 
     /// Returns the topics that share the prefix of `destination` and whose names follow `after`.
@@ -327,7 +566,7 @@ impl RetainedMessages {
         &'a self,
         destination: &'a Destination,
         after: Option<&'a str>,
-    ) -> impl Iterator<Item = &'a (Destination, History)> {
+    ) -> impl Iterator<Item = &'a History> {
         let name = destination.name();
         let (prefix, end) = if destination.is_physical() {
             (name, Bound::Included(name))
@@ -340,49 +579,7 @@ impl RetainedMessages {
         self.topics
             .range::<str, _>((after.map_or(Bound::Included(prefix), Bound::Excluded), end))
             .take_while(move |(name, _)| name.starts_with(prefix))
-            .map(|(_, entry)| entry)
-    }
-
-    fn numbers(&self, destination: &Destination) -> Vec<u64> {
-        let topics = self.candidates(destination, None).filter(|(topic, _)| destination.includes(topic));
-        let mut numbers: Vec<_> =
-            topics.flat_map(|(_, it)| it.recent.iter().chain(&it.flagged)).copied().collect();
-        numbers.sort_unstable();
-        numbers
-    }
-
-    fn remove(&mut self, number: u64) {
-        let Some((topic, message)) = self.messages.remove(&number) else { return };
-        if self.recent.remove(&number) {
-            self.recent_bytes -= message.size() as u64;
-        } else {
-            self.release_flagged(number, &topic, &message);
-        }
-        let Some((_, history)) = self.topics.get_mut(topic.name()) else { return };
-        if history.flagged == Some(number) {
-            history.flagged = None;
-            self.dropped.push(topic.shared_name());
-        }
-        if let Ok(index) = history.recent.binary_search(&number) {
-            history.recent.remove(index);
-        }
-        if history.flagged.is_none() && history.recent.is_empty() {
-            self.topics.remove(topic.name());
-        }
-    }
-
-    fn release_flagged(&mut self, number: u64, topic: &Destination, message: &Message) {
-        let (user, size) = (sender(message), flagged_size(topic, message));
-        self.flagged_bytes -= size;
-        if let Some(bytes) = self.user_bytes.get_mut(user) {
-            *bytes -= size;
-            if *bytes == 0 {
-                self.user_bytes.remove(user);
-            }
-        }
-        if let Some(expiration) = message.headers().expiration {
-            self.expiring.remove(&(expiration, number));
-        }
+            .map(|(_, history)| &**history)
     }
 }
 
@@ -392,10 +589,10 @@ fn flagged_size(topic: &Destination, message: &Message) -> u64 {
 }
 
 /// Returns the form in which a new subscriber receives the flagged `message`.
-fn to_retained(message: &Message) -> Message {
+fn to_retained(message: &Message) -> Arc<Message> {
     let mut message = message.clone();
     let properties = message.properties_mut_unchecked();
     properties.remove(RETAIN);
     properties.set_unchecked(RETAINED, Value::Boolean(true));
-    message
+    Arc::new(message)
 }

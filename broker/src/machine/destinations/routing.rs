@@ -161,21 +161,15 @@ impl Destinations {
         }
     }
 
-    /// Returns the remembered selectors of a consumer queue, in the form that [`Self::recover_consumer_queue`] reads.
+    /// Returns the remembered selectors of a consumer queue, in the form that [`Self::recover_selection`] reads.
     pub(crate) fn stored_selection(&self, queue: &Destination) -> Option<Arc<str>> {
         self.selections.get(queue).map(Selection::to_stored)
     }
 
-    /// Recreates the consumer queue of a virtual topic, unless that topic is no longer configured.
-    pub(crate) fn recover_consumer_queue(&mut self, queue: Destination, selection: Option<&str>) {
-        if self.config().virtual_topic(&queue).is_none() {
-            return;
-        }
-        self.find_or_create(&queue);
-        if let Some(text) = selection
-            && self.config().is_selector_aware(&queue)
-        {
-            self.selections.insert(queue, Selection::from_stored(text));
+    /// Restores the selectors of a consumer queue. `text` is empty if it had none.
+    pub(crate) fn recover_selection(&mut self, queue: &Destination, text: &str) {
+        if !text.is_empty() && self.config().is_selector_aware(queue) {
+            self.selections.insert(queue.clone(), Selection::from_stored(text));
         }
     }
 

@@ -1,22 +1,17 @@
 //! Ends or suspends the work that a client began with a permission that it has since lost.
 
-use std::time::Duration;
-
 use corriere_core::provider::{AccessCheck, Cause, Event};
 use corriere_core::{Destination, Message};
 
 use crate::internal::public_name;
+use crate::machine::budget::COPY_COST;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey};
 use crate::machine::queue::EntryState;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 use crate::schedule_guard::ScheduleGuard;
-
-/// The maximum number of jobs that one step suspends in a queue, or examines in order to resume them.
-pub(super) const MAX_JOBS_PER_STEP: usize = 1024;
-pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Machine {
     /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access` does not permit.
@@ -81,14 +76,16 @@ impl Machine {
     /// Resumes those of the next suspended jobs whose owner is permitted again.
     pub(super) fn review_suspended_jobs(&mut self) {
         let Some(guard) = self.destinations.config().schedule_guard.clone() else { return };
-        for _ in 0..MAX_JOBS_PER_STEP {
-            let Some((at, owner)) = self.scheduler.suspended().next_to_review() else { return };
+        while let Some((at, owner)) = self.scheduler.suspended().next_to_review() {
             let target = self.destinations.queue(at.queue).and_then(|it| it.policy().job_target.as_ref());
             if target.is_none_or(|target| guard.permits(&owner, target)) {
                 self.scheduler.suspended().remove(at);
                 self.wake_job(at, EntryState::Delayed);
             }
+            self.context.budget().charge(COPY_COST);
+            if self.context.budget().is_spent() {
+                return self.tasks.push(Task::ReviewSuspendedJobs);
+            }
         }
-        self.timers.insert(self.context.now().saturating_add(STEP_INTERVAL), Timer::ReviewSuspendedJobs);
     }
 }

@@ -14,7 +14,7 @@ use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, 
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
-use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin};
+use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin, Persistence};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -149,15 +149,14 @@ impl Machine {
         let now = self.context.now();
         let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) else {
             if let Some(key) = key {
-                self.remember_duplicate_id(key, now, None);
+                self.remember_duplicate_id(key, now, false);
             }
             return self.complete_import(request, routed);
         };
         let mut operations = vec![append];
         if let Some(key) = &key {
-            let record = self.cache.next_id();
-            operations.extend(key.to_record(record, self.context.wall(), None));
-            self.duplicate_ids.claim(key.clone(), Claim::Import, Some(record));
+            operations.push(self.duplicate_ids.next_record(key, self.context.wall(), None));
+            self.duplicate_ids.claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
         let duplicate_key = key.map(Box::new);
         self.writes.record_transfer(operations, OnStored::Import { request, routed, duplicate_key });

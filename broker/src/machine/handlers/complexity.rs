@@ -105,7 +105,7 @@ impl Machine {
             return Ok(());
         }
         let replay_cost = || {
-            let retained = self.retained.matching(topic);
+            let (retained, _) = self.retained.matching(topic);
             retained.iter().map(|message| selector.cost(message.header_size())).sum::<u64>()
         };
         let subject = if subscribed_topics(subscribe).next().is_some() {

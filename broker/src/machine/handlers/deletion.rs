@@ -54,8 +54,9 @@ impl Machine {
             return Err(invalid_destination(destination, reason));
         }
         self.remove_destination(destination);
-        self.retained.clear(destination);
-        self.remove_dropped_retained();
+        if let Some(deletion) = self.retained.clear(destination) {
+            self.writes.record(deletion);
+        }
         Ok(())
     }
 
@@ -81,13 +82,9 @@ impl Machine {
     fn remove_destination(&mut self, destination: &Destination) {
         match self.destinations.find(destination) {
             Some(Target::Queue(key)) => {
-                self.remove_queue_state(key);
+                self.delete_queue_settings(key);
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
                 self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
-                if self.destinations.config().virtual_topic(destination).is_some() {
-                    let binding = SubscriptionName::for_virtual_queue(destination);
-                    self.writes.record(StoreOperation::RemoveSubscription(binding));
-                }
             }
             Some(topic) => {
                 let names: Vec<_> =

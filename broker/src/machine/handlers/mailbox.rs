@@ -6,14 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_core::advisory::{Advisory, AdvisoryTopic, is_advisory_topic};
 use corriere_core::provider::{
-    Ack, AckKind, Confirmation, Credit, MAILBOX_STATE_KEY, MailboxCommand, MailboxFilter, OpenMailbox,
-    ProviderError, Subscribe, SubscriptionKind,
+    Ack, AckKind, Confirmation, Credit, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
+    SubscriptionKind,
 };
-use corriere_core::quota::Resource;
-use corriere_core::{
-    Body, Destination, DestinationKind, Message, SessionId, SubscriptionId, Timestamp, Value,
-};
+use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId, Timestamp};
 use corriere_store::SubscriptionName;
+use corriere_store::codec::fields::DecodeError;
 
 use super::step::Reply;
 use crate::internal;
@@ -22,19 +20,12 @@ use crate::machine::budget::CLOSE_COST;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::Replay;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
-use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
-use crate::machine::mailboxes::{self, Attachment, Filter, FilterKey, GROUP_MARKER, Mailbox};
+use crate::machine::mailboxes::{self, Attachment, Filter, FilterKey, GROUP_MARKER, Mailbox, MailboxWrite};
 use crate::machine::queue::Queue;
 use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
-
-/// The number of transient topics beyond which the broker removes those that are not in use.
-const MAX_TRANSIENT_TOPICS: usize = 16_384;
-
-/// The most filters of one mailbox. Closing its connection visits all of them in one step.
-const MAX_FILTERS: usize = 10_000;
+use crate::machine::timers::{MailboxTimer, Timer};
 
 /// The time after which the broker tries again to delete a subscription that still had unsettled messages.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -60,6 +51,38 @@ impl Machine {
             }
         }
         Ok(Reply::WhenStored)
+    }
+
+    pub(super) fn on_mailbox_timer(&mut self, timer: MailboxTimer) {
+        match timer {
+            MailboxTimer::Will(number) => self.publish_will(number),
+            MailboxTimer::Expiry(number) => {
+                if let Some(mailbox) = self.mailboxes.get(number)
+                    && mailbox.expires_at().is_some_and(|due| due <= self.context.now())
+                {
+                    self.delete_unused(mailbox.queue, timer);
+                }
+            }
+            MailboxTimer::GroupExpiry(queue) => self.delete_unused(queue, timer),
+        }
+    }
+
+    pub(super) fn on_mailbox_stored(&mut self, write: MailboxWrite, is_stored: bool) {
+        match write {
+            MailboxWrite::State { .. } if !is_stored => {}
+            MailboxWrite::State { mailbox: number, key, value } => match self.mailboxes.get_mut(number) {
+                Some(mailbox) => mailbox.set_state(key, value),
+                // The mailbox was deleted before it knew of this record.
+                None => self.writes.record(RecordKey::Mailbox(number, MailboxPart::State(key)).delete()),
+            },
+            // This succeeds even if the store has rejected the new expiry, because consumers must be able to drain it.
+            MailboxWrite::Resumed { mailbox, request } => {
+                let contents =
+                    self.mailboxes.get(mailbox).map(|it| Confirmation::Resumed(Box::new(it.contents())));
+                self.confirm(request, contents.ok_or(ProviderError::ConnectionLost));
+            }
+            MailboxWrite::Will { number, routed } => self.on_will_stored(number, routed, is_stored),
+        }
     }
 
     fn open_mailbox(
@@ -89,10 +112,10 @@ impl Machine {
             self.mailboxes.insert(number, Mailbox::new(topic, queue, is_durable));
         }
 
-        let charge = self.clients.account(connection).map(|it| it.charge_unchecked(resource(is_durable), 0));
         let mailbox = self.mailboxes.get_mut(number).expected().ok_or(ProviderError::ConnectionLost)?;
+        let charge = self.clients.account(connection).map(|it| it.charge_unchecked(mailbox.resource(), 0));
         if let Some(due) = mailbox.expires_at() {
-            self.timers.remove(due, Timer::MailboxExpiry(number));
+            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
         }
         (mailbox.connection, mailbox.offline_since) = (Some(connection), None);
         mailbox.expiry_millis = milliseconds(open.expiry);
@@ -117,8 +140,9 @@ impl Machine {
             return Ok(Reply::WhenStored);
         }
         // The previous connection's writes complete before the lifetime record, so the state is then up to date.
-        self.writes.on_complete(OnStored::MailboxResumed { mailbox: number, request });
-        self.continue_replays(number);
+        self.writes
+            .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::Resumed { mailbox: number, request })));
+        self.continue_replays(queue);
         Ok(Reply::Deferred)
     }
 
@@ -140,17 +164,10 @@ impl Machine {
         Ok(None)
     }
 
-    /// Answers the request that has resumed a mailbox. It succeeds even if the store has rejected the new expiry,
-    /// because consumers must be able to drain a full store.
-    pub(super) fn confirm_resumed(&mut self, number: u64, request: RequestId) {
-        let contents = self.mailboxes.get(number).map(|it| Confirmation::Resumed(Box::new(it.contents())));
-        self.confirm(request, contents.ok_or(ProviderError::ConnectionLost));
-    }
-
     fn store_lifetime(&mut self, number: u64) {
         if let Some(mailbox) = self.mailboxes.get(number).expected() {
-            let record = mailbox.lifetime_record(self.context.moment());
-            self.write_record(RecordKey::Mailbox(number, MailboxPart::Lifetime), Some(record));
+            let lifetime = mailbox.lifetime(self.context.moment());
+            self.writes.record(RecordKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
         }
     }
 
@@ -176,11 +193,11 @@ impl Machine {
         self.destinations.check_declared(&settings.topic)?;
         let existing = mailbox.filter(&mailboxes::key_of(&settings));
         if existing.is_none() {
-            self.check_room_for_filter(connection, mailbox, &settings)?;
+            mailbox.check_room_for_filter(self.clients.account(connection), &settings)?;
         }
         let (existing_id, is_unchanged) =
             (existing.map(|it| it.id), existing.is_some_and(|it| it.settings == settings));
-        let (topic, is_durable) = (mailbox.topic.clone(), mailbox.is_durable);
+        let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shared = match existing {
             Some(existing) => existing.shared.clone(),
             None => self.shared_name(connection, &settings),
@@ -208,42 +225,18 @@ impl Machine {
             replay_record = self.begin_replay(attachment.mailbox, &filter);
         }
         if is_durable && (!is_unchanged || replay_record.is_some()) {
-            let key = |part| RecordKey::Mailbox(attachment.mailbox, part);
-            self.write_record(key(MailboxPart::Filter(id)), Some(filter.to_record()));
-            if replay_record.is_some() {
-                self.add_record(key(MailboxPart::Replay(id)), replay_record);
+            self.writes.record(
+                RecordKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id)).put(filter.to_fields()),
+            );
+            if let Some(record) = replay_record {
+                self.writes.extend_last(record);
             }
         }
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
             mailbox.insert_filter(filter);
         }
-        self.continue_replays(attachment.mailbox);
+        self.continue_replays(queue);
         Ok(())
-    }
-
-    fn check_room_for_filter(
-        &self,
-        connection: ConnectionKey,
-        mailbox: &Mailbox,
-        filter: &MailboxFilter,
-    ) -> Result<(), ProviderError> {
-        if mailbox.filter_count() >= MAX_FILTERS {
-            let reason = format!("the session has reached the limit of {MAX_FILTERS} filters");
-            return Err(ProviderError::QuotaExceeded { reason });
-        }
-        self.check_growth(connection, mailbox, mailbox.additional_weight(footprint::of_filter(filter)))
-    }
-
-    fn check_growth(
-        &self,
-        connection: ConnectionKey,
-        mailbox: &Mailbox,
-        weight: u64,
-    ) -> Result<(), ProviderError> {
-        match self.clients.account(connection) {
-            Some(account) if weight > 0 => account.check(resource(mailbox.is_durable), weight),
-            _ => Ok(()),
-        }
     }
 
     /// Returns the name of the shared subscription for the group of `filter`. As for any shared subscription, it
@@ -279,13 +272,13 @@ impl Machine {
         let number = self.attached(connection)?.0.mailbox;
         let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return Ok(()) };
         let Some(filter) = mailbox.remove_filter(key) else { return Ok(()) };
-        let has_replay_record = mailbox.cancel_replay(filter.id);
+        let has_replay_record = self.replays.cancel((mailbox.queue, filter.id));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
-            self.write_record(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)), None);
+            self.writes.record(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
             if has_replay_record {
-                self.add_record(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)), None);
+                self.writes.extend_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         Ok(())
@@ -300,8 +293,12 @@ impl Machine {
         connection: Option<ConnectionKey>,
     ) {
         if let Some(shared) = &filter.shared {
-            if self.mailboxes.leave_group(shared) {
-                self.timers.insert(self.context.now(), Timer::DeleteGroups);
+            if self.mailboxes.leave_group(shared)
+                && let Some(group) =
+                    self.durables.get(self.durables.stored_name(&SubscriptionName::shared(shared)))
+            {
+                self.timers
+                    .insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(group.queue)));
             }
             return;
         }
@@ -336,41 +333,22 @@ impl Machine {
             let ack = Ack { subscription, first: delivery, last: delivery, kind, transaction: None };
             self.acknowledge(connection, RequestId::ONE_WAY, &ack)?;
         }
-        let (key, value) = (RecordKey::Mailbox(number, MailboxPart::State(key)), value.map(Message::bytes));
+        let record = RecordKey::Mailbox(number, MailboxPart::State(key));
+        let operation = match &value {
+            Some(value) => record.put(value.clone()),
+            None => record.delete(),
+        };
         if self.writes.mark() == mark {
-            self.write_record(key, value);
+            self.writes.record(operation);
         } else {
-            self.add_record(key, value);
+            self.writes.extend_last(operation);
         }
+        self.writes.on_complete(OnStored::Mailbox(Box::new(MailboxWrite::State {
+            mailbox: number,
+            key,
+            value,
+        })));
         Ok(())
-    }
-
-    /// Returns the record that a send of `message` adds to its sender's mailbox. See [`MAILBOX_STATE_KEY`].
-    pub(super) fn state_key_of(&self, sender: ConnectionKey, message: &Message) -> Option<RecordKey> {
-        let number = self.mailboxes.attachment(sender)?.mailbox;
-        let Value::Int(key) = message.properties().get(MAILBOX_STATE_KEY)? else { return None };
-        if !message.headers().is_persistent() || !self.mailboxes.get(number)?.is_durable {
-            return None;
-        }
-        Some(RecordKey::Mailbox(number, MailboxPart::State(key.cast_unsigned())))
-    }
-
-    /// Fails if the sender has no quota for the entry that `message` adds to its mailbox.
-    pub(super) fn check_state_quota(
-        &self,
-        sender: ConnectionKey,
-        message: &Message,
-    ) -> Result<(), ProviderError> {
-        if self.state_key_of(sender, message).is_none() {
-            return Ok(());
-        }
-        let (_, mailbox) = self.attached(sender)?;
-        self.check_growth(sender, mailbox, mailbox.state_entry_weight())
-    }
-
-    /// Adds the entry `key` for a send, atomically with the last recorded operation.
-    pub(super) fn add_state_of_send(&mut self, key: RecordKey) {
-        self.add_record(key, Some(Message::new(Body::Empty)));
     }
 
     fn prepare_to_leave(
@@ -423,7 +401,7 @@ impl Machine {
             if mailbox.is_durable
                 && let Some(due) = mailbox.expires_at()
             {
-                self.timers.insert(due, Timer::MailboxExpiry(number));
+                self.timers.insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
                 self.store_lifetime(number);
             }
         }
@@ -432,39 +410,13 @@ impl Machine {
         }
     }
 
-    pub(super) fn expire_mailbox(&mut self, number: u64) {
-        let now = self.context.now();
+    /// Deletes the subscription of an expired mailbox, or of a group without members. `timer` tries again later.
+    fn delete_unused(&mut self, queue: QueueKey, timer: MailboxTimer) {
         self.context.budget().charge(CLOSE_COST);
-        if let Some(mailbox) = self.mailboxes.get(number)
-            && mailbox.expires_at().is_some_and(|due| due <= now)
-            && let Some(stored) = self.destinations.queue(mailbox.queue).and_then(Queue::durable_name)
-        {
-            let name = self.durables.public_name(stored).clone();
-            if self.unsubscribe(&name).is_err() {
-                self.timers.insert(now.saturating_add(RETRY_DELAY), Timer::MailboxExpiry(number));
-            }
-        }
-    }
-
-    /// Deletes the shared subscriptions of the groups that have no members.
-    pub(super) fn delete_abandoned_groups(&mut self) {
-        let mut remaining = Vec::new();
-        while let Some(shared) = self.mailboxes.abandoned_groups().pop_first() {
-            self.context.budget().charge(CLOSE_COST);
-            let name = SubscriptionName::shared(&shared);
-            let exists = self.durables.get(self.durables.stored_name(&name)).is_some();
-            if exists && self.unsubscribe(&name).is_err() {
-                remaining.push(shared);
-            }
-            if self.context.budget().is_spent() {
-                break;
-            }
-        }
-        let abandoned = self.mailboxes.abandoned_groups();
-        let delay = if abandoned.is_empty() { RETRY_DELAY } else { Duration::from_millis(1) };
-        abandoned.extend(remaining);
-        if !abandoned.is_empty() {
-            self.timers.insert(self.context.now().saturating_add(delay), Timer::DeleteGroups);
+        let Some(stored) = self.destinations.queue(queue).and_then(Queue::durable_name) else { return };
+        let name = self.durables.public_name(stored).clone();
+        if !self.mailboxes.has_members(&name.name) && self.unsubscribe(&name).is_err() {
+            self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Mailbox(timer));
         }
     }
 
@@ -476,79 +428,66 @@ impl Machine {
         let Some(mailbox) = self.mailboxes.remove(number) else { return true };
         for filter in mailbox.filters() {
             self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
+            if self.replays.cancel((key, filter.id)) {
+                self.writes.record_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+            }
         }
         if let Some(due) = mailbox.expires_at() {
-            self.timers.remove(due, Timer::MailboxExpiry(number));
+            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
         }
         if let Some(will) = mailbox.will
             && self.is_will_delayed(will)
         {
             self.set_will_due(will, self.context.now());
         }
-        let records = self.records.remove_mailbox(number);
-        self.remove_records(records);
+        if mailbox.is_durable {
+            // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
+            for part in mailbox.parts() {
+                self.writes.record_last(RecordKey::Mailbox(number, part).delete());
+            }
+        }
         true
     }
 
-    /// Returns whether `destination` is a missing topic that a connection with a mailbox need not pay for. A new virtual
-    /// topic is not free if it creates queues, and neither is a mirrored topic.
-    pub(super) fn is_transient(&self, destination: &Destination) -> bool {
-        destination.kind() == DestinationKind::Topic
-            && destination.is_physical()
-            && self.destinations.find(destination).is_none()
-            && self.destinations.group_queues(destination).is_empty()
-            && !self.destinations.is_mirrored(destination)
-    }
-
-    /// Creates `destination` if it is a missing topic, and makes room by removing the oldest transient topics. Devices
-    /// can use millions of topic names, and a topic without subscriptions holds only statistics.
-    pub(super) fn create_transient_topic(&mut self, destination: &Destination) {
-        if !self.is_transient(destination) {
-            return;
-        }
-        // Two attempts for each new topic shorten the list again after many topics were in use.
-        for _ in 0..2 {
-            if self.mailboxes.transient_topics().len() >= MAX_TRANSIENT_TOPICS
-                && let Some(oldest) = self.mailboxes.transient_topics().pop_front()
-                && let Some(name) = self.destinations.name(oldest).cloned()
-            {
-                if self.destinations.queue_count(oldest) + self.destinations.incoming(oldest) == 0 {
-                    self.destinations.remove(&name);
-                } else {
-                    self.mailboxes.transient_topics().push_back(oldest);
-                }
-            }
-        }
-        let created = self.destinations.find_or_create(destination);
-        self.mailboxes.transient_topics().extend(created);
-    }
-
-    /// Registers a recovered durable subscription if it is a mailbox or a group. Until its records have been read, a
-    /// mailbox counts as expired and a group as abandoned.
+    /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without records has
+    /// expired, unless it holds messages, which must not go with the records that a repair has lost.
     pub(super) fn recover_mailbox(&mut self, name: &SubscriptionName, topic: &Destination, queue: QueueKey) {
         if let Some(number) = mailboxes::number_of(topic) {
             let mut mailbox = Mailbox::new(topic.clone(), queue, true);
             mailbox.offline_since = Some(self.context.now());
+            if self.destinations.backlog(queue).is_some_and(|it| it.len() > 0) {
+                mailbox.expiry_millis = u64::MAX;
+            }
             self.mailboxes.reserve_number(number);
             self.mailboxes.insert(number, mailbox);
         } else if name.is_shared() && name.name.contains(GROUP_MARKER) {
-            self.mailboxes.abandoned_groups().insert(Arc::clone(&name.name));
+            self.timers.insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(queue)));
         } else {
             return;
         }
         self.destinations.set_durable_offline(queue, true);
     }
 
-    pub(super) fn recover_mailbox_part(&mut self, number: u64, part: MailboxPart, record: Option<&Message>) {
+    pub(super) fn recover_mailbox_part(
+        &mut self,
+        number: u64,
+        part: MailboxPart,
+        value: Bytes,
+    ) -> Result<(), DecodeError> {
         self.mailboxes.reserve_number(number);
         if let MailboxPart::Filter(id) | MailboxPart::Replay(id) = part {
             self.mailboxes.reserve_number(id);
         }
-        let (Some(mailbox), Some(record)) = (self.mailboxes.get_mut(number), record) else { return };
+        let record = RecordKey::Mailbox(number, part);
+        let Some(mailbox) = self.mailboxes.get_mut(number) else {
+            // A crash has interrupted the deletion of the mailbox.
+            self.writes.record(record.delete());
+            return Ok(());
+        };
         match part {
-            MailboxPart::Lifetime => mailbox.recover_lifetime(record, self.context.moment()),
+            MailboxPart::Lifetime => mailbox.recover_lifetime(&value, self.context.moment())?,
             MailboxPart::Filter(id) => {
-                let Some(filter) = Filter::recovered(id, record).expected() else { return };
+                let filter = Filter::recovered(id, &value)?;
                 let shared = filter.shared.clone();
                 if shared.is_none() && filter.settings.collects_offline {
                     self.destinations.bind_mailbox(&filter.settings.topic, &mailbox.topic);
@@ -559,45 +498,30 @@ impl Machine {
                 }
             }
             MailboxPart::Replay(id) => {
-                if let Some(replay) = Replay::recovered(record).expected() {
-                    mailbox.replays.insert(id, replay);
-                }
+                let replay = Replay::recovered(record, &value)?;
+                self.cache.resume_ids_after(replay.last_id);
+                self.replays.insert((mailbox.queue, id), replay);
             }
-            // `on_record_stored` applies the state.
-            MailboxPart::State(_) => {}
+            MailboxPart::State(key) => mailbox.set_state(key, Some(value)),
         }
+        Ok(())
     }
 
-    /// Starts the timers of the recovered mailboxes, groups and wills.
+    /// Starts the timers of the recovered mailboxes and wills.
     pub(super) fn finish_mailbox_recovery(&mut self) {
         for number in self.mailboxes.numbers() {
-            // A filter is stored after the lifetime, so that record was unreadable. The messages must not go with it.
-            if !self.records.contains(&RecordKey::Mailbox(number, MailboxPart::Lifetime))
-                && let Some(mailbox) = self.mailboxes.get_mut(number)
-                && mailbox.filter_count() > 0
-            {
-                mailbox.expiry_millis = u64::MAX;
-            }
             if let Some(due) = self.mailboxes.get(number).and_then(Mailbox::expires_at) {
-                self.timers.insert(due, Timer::MailboxExpiry(number));
+                self.timers.insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
             }
         }
         for will in self.mailboxes.will_numbers() {
             self.start_will_delay(will);
-        }
-        if !self.mailboxes.abandoned_groups().is_empty() {
-            self.timers.insert(self.context.now(), Timer::DeleteGroups);
         }
     }
 }
 
 pub(super) fn milliseconds(duration: Duration) -> u64 {
     Timestamp(0).saturating_add(duration).0
-}
-
-/// Returns the quota to which the size of a mailbox counts.
-fn resource(is_durable: bool) -> Resource {
-    if is_durable { Resource::DurableSubscriptions } else { Resource::Consumers }
 }
 
 fn check_filter_topic(topic: &Destination) -> Result<(), ProviderError> {

@@ -24,7 +24,7 @@ impl Machine {
         has_recipient: bool,
     ) {
         let remaining = QueueKey(0)..=self.destinations.last_key();
-        let subscription_limit = self.scheduler.subscription_limit();
+        let subscription_limit = self.publications.subscription_limit();
         let mut publication = Publication {
             routed,
             reason,
@@ -51,9 +51,9 @@ impl Machine {
                 return self.tasks.push(Task::Publish(topic));
             }
             let Some(publication) = self.publications.pop_front(topic).expected() else { return };
-            self.scheduler.set_subscription_limit(publication.subscription_limit);
+            self.publications.set_subscription_limit(publication.subscription_limit);
             self.advance_publication(topic, publication);
-            self.scheduler.set_subscription_limit(None);
+            self.publications.set_subscription_limit(None);
             self.context.budget().charge(MESSAGE_COST);
         }
     }

@@ -1,19 +1,17 @@
-//! The state that an operator gives a queue: that it is paused, and that it exists although it has stored no message.
+//! The persistent settings of a queue, such as that it is paused.
 //!
-//! Each fact is stored as a placeholder subscription with the queue's name, so every store keeps and replicates it.
-//! Resuming removes a placeholder, which a full store also accepts.
+//! Each is a record. To add one, extend [`QueueSetting`], store it with `put_queue_setting`, and apply it in
+//! `recover_queue_setting`.
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use corriere_store::{StoreOperation, SubscriptionName};
+use corriere_store::codec::fields::DecodeError;
 
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{QueueKey, Target};
+use crate::machine::records::{QueueSetting, RecordKey};
 use crate::machine::state::Machine;
-
-/// The topic of the placeholder subscriptions, which receive no messages.
-const TOPIC: &str = "$corriere.queues";
 
 impl Machine {
     /// Starts pausing or resuming a queue. The change takes effect when it is stored.
@@ -23,11 +21,10 @@ impl Machine {
         is_paused: bool,
     ) -> Result<(), ProviderError> {
         let key = self.find_lasting_queue(queue)?;
-        let placeholder = SubscriptionName::for_paused_queue(queue);
         if is_paused {
-            self.store_placeholder(key, placeholder)?;
+            self.put_queue_setting(key, QueueSetting::Paused, "");
         } else {
-            self.writes.record(StoreOperation::RemoveSubscription(placeholder));
+            self.writes.record(RecordKey::Queue(queue.clone(), QueueSetting::Paused).delete());
         }
         self.writes.on_complete(OnStored::Pause { queue: key, is_paused });
         Ok(())
@@ -36,7 +33,8 @@ impl Machine {
     /// Makes a queue survive a restart even if it has never stored a message.
     pub(super) fn keep_queue(&mut self, queue: &Destination) -> Result<(), ProviderError> {
         let key = self.find_lasting_queue(queue)?;
-        self.store_placeholder(key, SubscriptionName::for_created_queue(queue))
+        self.put_queue_setting(key, QueueSetting::Created, "");
+        Ok(())
     }
 
     fn find_lasting_queue(&self, queue: &Destination) -> Result<QueueKey, ProviderError> {
@@ -48,23 +46,10 @@ impl Machine {
         }
     }
 
-    fn store_placeholder(
-        &mut self,
-        key: QueueKey,
-        subscription: SubscriptionName,
-    ) -> Result<(), ProviderError> {
-        let topic = Destination::topic(TOPIC).ok().expected().ok_or(ProviderError::ConnectionLost)?;
-        if let Some(queue) = self.destinations.queue_mut(key).expected() {
-            queue.note_placeholder();
-        }
-        self.writes.record(StoreOperation::CreateSubscription {
-            subscription,
-            topic,
-            no_local: false,
-            selector: None,
-            shared: true,
-        });
-        Ok(())
+    pub(super) fn put_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: &str) {
+        let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
+        queue.note_setting();
+        self.writes.record(RecordKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
     }
 
     pub(super) fn set_paused(&mut self, key: QueueKey, is_paused: bool) {
@@ -79,28 +64,38 @@ impl Machine {
         }
     }
 
-    pub(super) fn recover_queue_state(&mut self, placeholder: &SubscriptionName) {
-        let Ok(destination) = Destination::queue(&placeholder.name) else { return };
-        if let Some(Target::Queue(key)) = self.destinations.find_or_create(&destination)
-            && let Some(queue) = self.destinations.queue_mut(key).expected()
-        {
-            queue.note_placeholder();
-            if *placeholder == SubscriptionName::for_paused_queue(&destination) {
-                queue.dispatcher_mut().set_paused(true);
-            }
+    pub(super) fn recover_queue_setting(
+        &mut self,
+        name: &Destination,
+        setting: QueueSetting,
+        value: &[u8],
+    ) -> Result<(), DecodeError> {
+        let value = str::from_utf8(value).map_err(|_| "the value is not UTF-8")?;
+        if setting == QueueSetting::Virtual && self.destinations.config().virtual_topic(name).is_none() {
+            // The record stays, in case the topic is configured again.
+            return Ok(());
         }
+        let Some(Target::Queue(key)) = self.destinations.find_or_create(name) else {
+            return Err("not a queue");
+        };
+        let queue = self.destinations.queue_mut(key).ok_or("not a queue")?;
+        queue.note_setting();
+        match setting {
+            QueueSetting::Paused => queue.dispatcher_mut().set_paused(true),
+            QueueSetting::Created => {}
+            QueueSetting::Virtual => self.destinations.recover_selection(name, value),
+        }
+        Ok(())
     }
 
-    /// Removes the placeholders of a queue that is about to be deleted.
-    pub(super) fn remove_queue_state(&mut self, key: QueueKey) {
-        let Some(queue) = self.destinations.queue(key).filter(|queue| queue.has_placeholder()) else {
-            return;
-        };
-        let name = queue.destination();
-        for placeholder in
-            [SubscriptionName::for_paused_queue(name), SubscriptionName::for_created_queue(name)]
+    /// Deletes the settings of a queue that is about to be deleted.
+    pub(super) fn delete_queue_settings(&mut self, key: QueueKey) {
+        if let Some(queue) = self.destinations.queue(key)
+            && queue.has_settings()
         {
-            self.writes.record(StoreOperation::RemoveSubscription(placeholder));
+            for setting in QueueSetting::ALL {
+                self.writes.record(RecordKey::Queue(queue.destination().clone(), setting).delete());
+            }
         }
     }
 }

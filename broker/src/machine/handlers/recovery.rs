@@ -6,22 +6,24 @@
 
 use std::sync::Arc;
 
+use corriere_core::Selector;
 use corriere_core::collections::LookupMap;
 use corriere_core::time::Moment;
-use corriere_core::{Destination, Selector, TransactionId};
 use corriere_store::producers::split_user;
 use corriere_store::{
-    Hold, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId,
+    Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Record, Recovered,
+    RecoveredMessage, StoredId,
 };
 
 use crate::config::BrokerConfig;
-use crate::internal::DUPLICATE_ID_QUEUE;
-use crate::machine::admission::{Claim, DuplicateKey};
+use crate::machine::admission::{DuplicateKey, RecoveredId};
 use crate::machine::cache::{MessageRef, RoutedMessage};
+use crate::machine::destinations::{RetainedMessages, Swap};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, Target};
+use crate::machine::ids::{EntryKey, QueueKey, Target};
 use crate::machine::paging::Pager;
 use crate::machine::queue::EntryState;
+use crate::machine::records::RecordKey;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
@@ -44,13 +46,18 @@ impl Machine {
         now: impl Into<Moment>,
     ) -> Self {
         let now = now.into();
-        let mut machine = Self { pager: Pager::new(can_load, &config), ..Self::new(config) };
+        let mut machine = Self {
+            pager: Pager::new(can_load, &config),
+            retained: RetainedMessages::new(config.memory_limit, can_load),
+            ..Self::new(config)
+        };
         machine.context.advance_to(now);
         machine.cache.resume_ids_after(recovered.last_id);
         machine.dedup.recover(recovered.producers);
         let acknowledged = recovered.prepared.iter().flat_map(|prepared| &prepared.acknowledged);
         let mut acks: PreparedAcks = acknowledged.map(|id| (*id, None)).collect();
-        for queue in recovered.queues {
+        // Retained messages are found through their records.
+        for queue in recovered.queues.into_iter().filter(|it| it.destination.name() != RETAINED_QUEUE) {
             if let Some(Target::Queue(key)) = machine.destinations.find_or_create(&queue.destination) {
                 machine.recover_queue(
                     key,
@@ -62,21 +69,7 @@ impl Machine {
                 );
             }
         }
-        machine.durables.recover_renames(&recovered.subscriptions);
         for durable in recovered.subscriptions {
-            if durable.subscription.is_rename_record() {
-                continue;
-            }
-            if durable.subscription.is_queue_state() {
-                machine.recover_queue_state(&durable.subscription);
-                continue;
-            }
-            if durable.subscription.is_virtual_queue() {
-                if let Ok(queue) = Destination::queue(&durable.subscription.name) {
-                    machine.destinations.recover_consumer_queue(queue, durable.selector.as_deref());
-                }
-                continue;
-            }
             // Only valid selectors are stored. If one no longer parses, keeping every message is the safe choice.
             let selector = durable.selector.as_deref().and_then(|source| Selector::parse_stored(source).ok());
             let (name, destinations) = (&durable.subscription, &mut machine.destinations);
@@ -87,7 +80,6 @@ impl Machine {
                 machine
                     .durables
                     .set_offline_since(name, durable.offline_since.map(|time| now.to_steady(time)));
-                machine.recover_mailbox(name, &durable.topic, key);
                 machine.recover_queue(
                     key,
                     durable.totals,
@@ -96,15 +88,44 @@ impl Machine {
                     durable.last_sequence,
                     &mut acks,
                 );
+                machine.recover_mailbox(name, &durable.topic, key);
             }
         }
         for prepared in recovered.prepared {
             machine.recover_prepared(prepared, &acks);
         }
+        machine.recover_records(recovered.records);
         // The recovered queues are already stored, and no consumer exists yet.
         while machine.destinations.pop_new_queue().is_some() {}
         machine.scheduler.end_recovery(recovered.last_id, machine.destinations.last_key());
         machine
+    }
+
+    /// Passes each record to its owner. The queues, subscriptions and transactions must have been recovered.
+    fn recover_records(&mut self, records: Vec<Record>) {
+        let (mut swaps, mut duplicate_ids) = (Vec::new(), Vec::new());
+        for Record { key, value, message } in records {
+            let result = match RecordKey::parse(&key) {
+                Some(RecordKey::Queue(queue, setting)) => self.recover_queue_setting(&queue, setting, &value),
+                Some(RecordKey::Rename(number)) => {
+                    Swap::recovered(number, &value).map(|swap| swaps.push(swap))
+                }
+                Some(RecordKey::DuplicateId { destination, user, id }) => {
+                    RecoveredId::read(DuplicateKey::new(destination, user, id), &value)
+                        .map(|id| duplicate_ids.push(id))
+                }
+                Some(RecordKey::Retained(topic)) => self.retained.recover(&topic, &value, message),
+                Some(RecordKey::Will(number)) => self.mailboxes.recover_will(number, &value),
+                Some(RecordKey::Mailbox(number, part)) => self.recover_mailbox_part(number, part, value),
+                None => Err("unknown key"),
+            };
+            if let Err(reason) = result {
+                tracing::error!(key = &*key, reason, "ignoring an invalid record in the store");
+            }
+        }
+        self.durables.recover_renames(swaps, &mut self.destinations);
+        self.recover_duplicate_ids(duplicate_ids);
+        self.finish_mailbox_recovery();
     }
 
     fn recover_queue(
@@ -158,14 +179,6 @@ impl Machine {
         let mut work = Work::default();
         for ((recipient, message), id) in prepared.sends.iter().zip(prepared.ids) {
             let target = match recipient {
-                Recipient::Queue(queue) if queue.name() == DUPLICATE_ID_QUEUE => {
-                    if let Some(key) = id.as_ref().and_then(DuplicateKey::from_record) {
-                        let claim =
-                            Claim::Transaction((NO_CONNECTION, TransactionId::Xa(prepared.xid.clone())));
-                        self.duplicate_ids.claim(key, claim, Some(message.stored));
-                    }
-                    None
-                }
                 Recipient::Queue(queue) => self.destinations.find_or_create(queue),
                 Recipient::Subscription(name) => self.durables.get(name).map(|it| Target::Queue(it.queue)),
             };

@@ -5,7 +5,6 @@ use corriere_store::SubscriptionName;
 
 use super::subscribe::in_use;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::Expected;
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -18,7 +17,7 @@ impl Machine {
         let stored = self.durables.stored_name(&from);
         self.durables.get(stored).ok_or_else(|| self.durables.not_found(stored))?;
         self.check_inactive(stored)?;
-        if from.is_shared() != to.is_shared() || to.is_placeholder() {
+        if from.is_shared() != to.is_shared() {
             return Err(ProviderError::Security { reason: format!("{from} cannot become {to}") });
         }
         if self.durables.get(self.durables.stored_name(&to)).is_some() {
@@ -26,7 +25,7 @@ impl Machine {
         }
         let is_busy = in_use(&from, "another rename; try again".to_owned());
         let swap = self.durables.begin_rename([from, to]).ok_or(is_busy)?;
-        self.writes.record(swap.store_operation().expected().ok_or(ProviderError::ConnectionLost)?);
+        self.writes.record(swap.to_record());
         self.writes.on_complete(OnStored::Rename(Box::new(swap)));
         Ok(())
     }

@@ -1,99 +1,136 @@
-//! Replays retained messages to the new filters of mailboxes, in batches.
+//! Replays retained messages to retroactive consumers and to the new filters of mailboxes, in batches.
 //!
 //! A durable mailbox stores a record of the replay together with the filter. Each batch then stores its persistent
 //! copies together with the new position, so a crash neither loses nor repeats one. Every filter has its own write in
 //! flight, so that a short replay precedes the persistent messages that are sent after the filter was bound.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use corriere_core::{DiscardReason, Message};
-use corriere_store::EnqueueReason;
+use corriere_core::provider::Subscribe;
+use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
+use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId};
 
-use super::access::STEP_INTERVAL;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
-use crate::machine::destinations::{Replay, ReplayBatch};
+use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{QueueKey, Target};
-use crate::machine::mailboxes::{Filter, ReplayWrite};
+use crate::machine::mailboxes::Filter;
 use crate::machine::queue::Queue;
 use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 
-/// The time after which a replay that is waiting for memory or for the store tries again.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often a replay that is waiting for memory or for the store tries again, in milliseconds.
+const RETRY_MILLIS: u64 = 50;
+/// The backlog at which the replay to a mailbox waits, so that it does not make the mailbox drop live messages.
+const MAX_MAILBOX_BACKLOG: u64 = 4_096;
 
 impl Machine {
+    /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
+    pub(super) fn replay_retained(&mut self, queue: QueueKey, subscribe: &Subscribe) {
+        if !subscribe.is_retroactive {
+            return;
+        }
+        let (messages, is_complete) = self.retained.matching(&subscribe.destination);
+        for message in messages {
+            if subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1)) {
+                self.enqueue_retained(queue, message, EnqueueReason::Sent);
+            }
+        }
+        if !is_complete {
+            let replay = Replay::new(subscribe.destination.clone(), self.cache.next_id());
+            self.replays.insert((queue, 0), Replay { selector: subscribe.selector.clone(), ..replay });
+            self.continue_replays(queue);
+        }
+    }
+
     /// Starts or restarts the replay to `filter`. Returns the record that the caller must store, if it needs one.
-    pub(super) fn begin_replay(&mut self, number: u64, filter: &Filter) -> Option<Message> {
-        let mailbox = self.mailboxes.get_mut(number).expected()?;
-        let has_record = mailbox.cancel_replay(filter.id);
-        let mut replay = Replay {
-            filter: filter.settings.topic.clone(),
-            after: None,
-            last_id: self.cache.last_id(),
-            is_stored: mailbox.is_durable,
-        };
-        if replay.is_stored && !has_record {
+    pub(super) fn begin_replay(&mut self, number: u64, filter: &Filter) -> Option<StoreOperation> {
+        let mailbox = self.mailboxes.get(number).expected()?;
+        let key = (mailbox.queue, filter.id);
+        let had_record = self.replays.cancel(key);
+        let mut replay = Replay::new(filter.settings.topic.clone(), self.cache.next_id());
+        if mailbox.is_durable {
+            replay.record = Some(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)));
             // A replay needs no record if it can finish at once without any room in the store.
             let trial = self.retained.continue_replay(&replay, 0);
-            self.context.budget().charge(trial.cost());
-            replay.is_stored = trial.rest.is_some();
+            self.context.budget().charge(trial.cost);
+            if trial.rest.is_none() && !had_record {
+                replay.record = None;
+            }
         }
-        let record = if replay.is_stored { Some(replay.to_record()) } else { None };
-        mailbox.replays.insert(filter.id, replay);
+        let record = replay.record.as_ref().map(|record| record.put(replay.to_fields()));
+        self.replays.insert(key, replay);
         record
     }
 
-    /// Adds retained messages to the mailbox `number` until the step's budget is spent or it must wait for space. An
-    /// offline mailbox continues when it is resumed.
-    pub(super) fn continue_replays(&mut self, number: u64) {
-        let Some(mailbox) = self.mailboxes.get_mut(number) else { return };
-        if let Some(due) = mailbox.replay_due.take() {
-            self.timers.remove(due, Timer::ReplayRetained(number));
-        }
-        let Some(connection) = mailbox.connection else { return };
-        // Taking the map also frees its memory once it is empty.
-        let (queue, mut replays) = (mailbox.queue, std::mem::take(&mut mailbox.replays));
-        let user = self.clients.user(connection);
-        let mut delay = STEP_INTERVAL;
-        while let Some((filter_id, replay)) = replays.pop_first() {
+    /// Adds retained messages to a subscription until the step's budget is spent or it must wait. An offline mailbox
+    /// continues when it is resumed.
+    pub(super) fn continue_replays(&mut self, queue: QueueKey) {
+        let Some(subscription) = self.destinations.queue(queue).filter(|it| !it.is_closed()) else {
+            while self.replays.pop(queue).is_some() {}
+            return;
+        };
+        let (user, max_backlog) =
+            match self.mailboxes.find(subscription.destination()).map(|it| it.connection) {
+                Some(Some(connection)) => (self.clients.user(connection), MAX_MAILBOX_BACKLOG),
+                Some(None) => return,
+                None => (Arc::default(), u64::MAX),
+            };
+        while let Some((key, replay)) = self.replays.pop(queue) {
             let limit = self.replay_limit(queue);
-            if self.cache.used() >= limit {
-                replays.insert(filter_id, replay);
-                delay = RETRY_DELAY;
-                break;
+            if self.cache.used() >= limit
+                || self.destinations.backlog(queue).is_some_and(|it| it.len() >= max_backlog)
+            {
+                self.replays.insert(key, replay);
+                return self.retry_replays(queue);
             }
-            let store_bytes = self.store_room_for_replay(&user, limit);
-            let batch = self.retained.continue_replay(&replay, store_bytes);
-            self.context.budget().charge(batch.cost());
-            let is_blocked = batch.is_blocked;
-            if replay.is_stored && (!batch.messages.is_empty() || batch.rest.is_none()) {
-                self.write_replay(number, filter_id, replay, batch, &user);
+            let mut batch = self.retained.continue_replay(&replay, self.store_room_for_replay(&user, limit));
+            self.context.budget().charge(batch.cost);
+            let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
+            if replay.record.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
+                self.write_replay(key, replay, batch, &user);
             } else {
-                for (_, message) in batch.messages {
-                    self.enqueue_retained(queue, message);
-                }
-                if let Some(rest) = batch.rest {
-                    replays.insert(filter_id, rest);
-                }
+                self.enqueue_replay(key, &replay, batch);
+            }
+            if !paged_out.is_empty() {
+                return match self.retained.begin_loads(paged_out, queue) {
+                    Some(ids) => self.context.effects().load.extend(ids),
+                    None => self.retry_replays(queue),
+                };
             }
             if is_blocked {
-                delay = RETRY_DELAY;
-                break;
+                return self.retry_replays(queue);
             }
             if self.context.budget().is_spent() {
-                break;
+                return self.tasks.push(Task::Replay(queue));
             }
         }
-        if !replays.is_empty()
-            && let Some(mailbox) = self.mailboxes.get_mut(number).expected()
-        {
-            mailbox.replays = replays;
-            self.schedule_replays(number, delay);
+    }
+
+    /// Continues the replays that have waited for any of `messages`.
+    pub(super) fn on_retained_loaded(&mut self, messages: &[(StoredId, Result<Arc<Message>, StoreError>)]) {
+        let mut waiters = BTreeSet::new();
+        for (stored, result) in messages {
+            if let Some(topic) = self.retained.end_load(*stored, result.as_ref().ok(), &mut waiters)
+                && let Err(error) = result
+            {
+                self.report_discard(&topic, DiscardReason::NotRetained);
+                self.warn(topic, None, format!("cannot read the retained message: {error}"));
+            }
         }
+        for (index, queue) in waiters.into_iter().enumerate() {
+            // At least one replay uses the messages before they can be paged out again.
+            if index == 0 || !self.context.budget().is_spent() {
+                self.continue_replays(queue);
+            } else {
+                self.tasks.push(Task::Replay(queue));
+            }
+        }
+        self.retained.page_out_excess();
     }
 
     /// Returns the size at which a replay waits. Other clients' backlogs must not keep retained messages from a client
@@ -112,29 +149,47 @@ impl Machine {
         limit.saturating_sub(self.store_account.used(user)).min(self.store_account.remaining(user))
     }
 
-    fn schedule_replays(&mut self, number: u64, delay: Duration) {
-        if let Some(mailbox) = self.mailboxes.get_mut(number).expected()
-            && mailbox.replay_due.is_none()
-        {
-            let due = self.context.now().saturating_add(delay);
-            mailbox.replay_due = Some(due);
-            self.timers.insert(due, Timer::ReplayRetained(number));
+    fn retry_replays(&mut self, queue: QueueKey) {
+        // Rounding lets repeated attempts share one timer.
+        let due = Timestamp((self.context.now().0 + 1).next_multiple_of(RETRY_MILLIS));
+        self.timers.insert(due, Timer::RetryReplay(queue));
+    }
+
+    /// Enqueues the copies of `batch` without storing them.
+    fn enqueue_replay(&mut self, key: (QueueKey, u64), replay: &Replay, batch: ReplayBatch) {
+        for (_, message) in batch.messages {
+            if let Some(selector) = &replay.selector {
+                self.context.budget().charge(selector.cost(message.header_size()));
+                if !selector.matches_delivery(&message, 1) {
+                    continue;
+                }
+            }
+            self.enqueue_retained(key.0, message, EnqueueReason::Copied);
+        }
+        if let Some(rest) = batch.rest {
+            self.replays.insert(key, rest);
         }
     }
 
+    /// Enqueues a copy of a retained message, unless the message has expired.
+    fn enqueue_retained(&mut self, key: QueueKey, mut message: Arc<Message>, reason: EnqueueReason) {
+        let Some(queue) = self.destinations.queue(key) else { return };
+        if message.headers().is_expired(self.context.wall()) {
+            return;
+        }
+        if queue.is_persistent() {
+            // A durable subscription expects every persistent message to be in the store.
+            Arc::make_mut(&mut message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+        }
+        let message = self.cache.insert(message, queue.target());
+        self.enqueue(key, message, reason);
+    }
+
     /// Stores the persistent copies of `batch`, atomically with moving the replay's record past them.
-    fn write_replay(
-        &mut self,
-        number: u64,
-        filter_id: u64,
-        start: Replay,
-        batch: ReplayBatch,
-        user: &Arc<str>,
-    ) {
-        let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return };
-        let queue = mailbox.queue;
+    fn write_replay(&mut self, key: (QueueKey, u64), start: Replay, batch: ReplayBatch, user: &Arc<str>) {
+        let queue = key.0;
         let Some(topic) = self.destinations.queue(queue).map(Queue::target).expected() else { return };
-        mailbox.writing_replays.insert(filter_id, start.last_id);
+        self.replays.begin_write(key, &start);
         let (mut copies, mut appends) = (Vec::new(), Vec::new());
         for (name, message) in batch.messages {
             if message.headers().is_expired(self.context.wall()) {
@@ -147,17 +202,20 @@ impl Machine {
             appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
             copies.push((name, routed));
         }
-        let record = batch.rest.as_ref().map(Replay::to_record);
-        let write = ReplayWrite { mailbox: number, queue, filter_id, copies, start, rest: batch.rest };
-        self.writes.begin_batch(None, OnStored::Replay(Box::new(write)));
+        let position = start.record.as_ref().map(|record| match &batch.rest {
+            Some(rest) => record.put(rest.to_fields()),
+            None => record.delete(),
+        });
+        let write = ReplayWrite { key, copies, start, rest: batch.rest };
+        self.writes.begin_batch(position, OnStored::Replay(Box::new(write)));
         for append in appends {
             self.writes.extend_last(append);
         }
-        self.add_record(RecordKey::Mailbox(number, MailboxPart::Replay(filter_id)), record);
     }
 
     pub(super) fn on_replay_stored(&mut self, write: ReplayWrite, is_stored: bool) {
-        let ReplayWrite { mailbox: number, queue, filter_id, copies, start, rest } = write;
+        let ReplayWrite { key, copies, start, rest } = write;
+        let queue = key.0;
         for (topic, routed) in copies {
             if !is_stored {
                 self.cache.release_routed(routed);
@@ -168,15 +226,15 @@ impl Machine {
             }
         }
         // During the write, the mailbox may have been deleted, or the filter removed or bound again.
-        let Some(mailbox) = self.mailboxes.get_mut(number) else { return };
-        if mailbox.writing_replays.get(&filter_id) != Some(&start.last_id) {
+        if !self.replays.end_write(key, &start) {
             return;
         }
-        mailbox.writing_replays.remove(&filter_id);
-        let (next, delay) = if is_stored { (rest, STEP_INTERVAL) } else { (Some(start), RETRY_DELAY) };
-        if let Some(next) = next {
-            mailbox.replays.insert(filter_id, next);
-            self.schedule_replays(number, delay);
+        if !is_stored {
+            self.replays.insert(key, start);
+            self.retry_replays(queue);
+        } else if let Some(rest) = rest {
+            self.replays.insert(key, rest);
+            self.tasks.push(Task::Replay(queue));
         }
     }
 

@@ -1,24 +1,35 @@
-//! Fans out sends to their recipients, attaches wildcard consumers to new queues, and retains topic messages.
+//! Fans out sends to their recipients, and attaches wildcard consumers to new queues.
 //!
 //! All recipients of a send share one store operation, so a crash keeps the message for all of them or none.
 
 use std::sync::Arc;
 
 use corriere_core::message::FORWARDED_FROM;
-use corriere_core::provider::{ProviderError, SendMessage, Subscribe};
-use corriere_core::{DeliveryMode, Destination, DiscardReason, Message, Value};
-use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId, SubscriptionName};
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DiscardReason, Message, Value};
+use corriere_store::StoreError;
 
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination};
-use crate::machine::ids::{ConnectionKey, QueueKey, Target};
+use crate::machine::ids::{ConnectionKey, Target};
+use crate::machine::records::QueueSetting;
 use crate::machine::state::Machine;
-use crate::machine::warnings::WarningKind;
 
 impl Machine {
+    /// Returns whether a send writes a record, and so needs room in the store even if no recipient stores it.
+    pub(super) fn has_record(&self, sender: ConnectionKey, message: &Message) -> bool {
+        let headers = message.headers();
+        let may_retain = headers.destination.as_ref().is_some_and(|to| to.is_topic() && !to.is_temporary());
+        // A non-persistent message that clears a retained one only frees space.
+        let is_retained = may_retain
+            && RetainedMessages::is_flagged(message)
+            && (headers.is_persistent() || message.body().size() > 0);
+        is_retained || self.mailboxes.state_entry_of(sender, message).is_some()
+    }
+
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
     /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
     /// that has a matching durable subscription.
@@ -109,21 +120,15 @@ impl Machine {
     /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
     ///
     /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
-    /// must also survive a restart, so it is stored as a durable subscription that never holds messages. Its selector
-    /// holds those of a selector-aware queue.
+    /// must also survive a restart, so it has a setting.
     pub(super) fn bind_new_queues(&mut self) -> bool {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
             let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
             self.attach_wildcard_consumers(key, &queue);
-            if let Some(topic) = self.destinations.config().virtual_topic(&queue) {
-                self.writes.record(StoreOperation::CreateSubscription {
-                    subscription: SubscriptionName::for_virtual_queue(&queue),
-                    topic,
-                    no_local: false,
-                    selector: self.destinations.stored_selection(&queue),
-                    shared: true,
-                });
+            if self.destinations.config().virtual_topic(&queue).is_some() {
+                let selection = self.destinations.stored_selection(&queue).unwrap_or_default();
+                self.put_queue_setting(key, QueueSetting::Virtual, &selection);
                 self.writes.on_complete(OnStored::VirtualQueue(queue));
                 is_storing = true;
             }
@@ -136,86 +141,6 @@ impl Machine {
             let text = format!("the queue will not survive a restart until it has stored a message: {error}");
             self.warn(queue, None, text);
         }
-    }
-
-    /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
-    /// asks for it to be retained. `id` is the id with which it was routed.
-    pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>, id: StoredId) {
-        let Some(topic) = self.retaining_topic(target) else { return };
-        let count = self.destinations.limits(topic, Some(target)).retained_messages;
-        let is_flagged = RetainedMessages::is_flagged(message);
-        if !is_flagged && count == 0 {
-            return;
-        }
-        let topic = topic.clone();
-        let fits = if is_flagged {
-            self.store_retained(&topic, message);
-            self.retained.record_flagged(&topic, message, id)
-        } else {
-            self.retained.record_recent(&topic, message, count)
-        };
-        self.remove_dropped_retained();
-        if is_flagged && !fits {
-            self.report_discard(&topic, DiscardReason::NotRetained);
-        }
-        if !fits && self.warnings.is_due(&topic, WarningKind::Eviction, self.context.now()) {
-            let text = "dropping retained messages: they exceed their share of `broker.memory_limit`";
-            self.warn(topic, None, text.to_owned());
-        }
-    }
-
-    /// Fails if the message asks to be retained and its user or its transaction has no room for that.
-    pub(super) fn check_room_to_retain(
-        &mut self,
-        connection: ConnectionKey,
-        send: &SendMessage,
-    ) -> Result<(), ProviderError> {
-        let message = &send.message;
-        let Some(to) = &message.headers().destination else { return Ok(()) };
-        let may_retain = to.is_topic() || to.is_composite();
-        // Another broker has confirmed a bridged message, and a rejection would hold up those behind it.
-        if !may_retain || !RetainedMessages::is_flagged(message) || message.is_bridged() {
-            return Ok(());
-        }
-        for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
-            self.retained.check_room(&topic, message, self.context.wall())?;
-            if let Some(id) = &send.transaction {
-                let sends = self.transactions.active(connection, id)?.sends_mut();
-                sends.reserve_retained(&topic, message, self.retained.budget_bytes())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the name of the topic `target`, if it can retain messages.
-    pub(super) fn retaining_topic(&self, target: Target) -> Option<&Destination> {
-        self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary())
-    }
-
-    /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
-    pub(super) fn replay_retained(&mut self, key: QueueKey, subscribe: &Subscribe) {
-        if !subscribe.is_retroactive {
-            return;
-        }
-        for message in self.retained.matching(&subscribe.destination) {
-            if subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1)) {
-                self.enqueue_retained(key, message);
-            }
-        }
-    }
-
-    /// Enqueues a copy of a retained message, unless the message has expired.
-    pub(super) fn enqueue_retained(&mut self, key: QueueKey, mut message: Arc<Message>) {
-        let Some(queue) = self.destinations.queue(key) else { return };
-        if message.headers().is_expired(self.context.wall()) {
-            return;
-        }
-        if queue.is_persistent() {
-            // A durable subscription expects every persistent message to be in the store.
-            Arc::make_mut(&mut message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
-        }
-        let message = self.cache.insert(message, queue.target());
-        self.enqueue(key, message, EnqueueReason::Sent);
     }
 }
 

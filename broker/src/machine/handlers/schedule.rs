@@ -19,7 +19,6 @@ use corriere_store::{
     StoredId,
 };
 
-use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Demand, Limit, Origin};
@@ -207,11 +206,6 @@ impl Machine {
     /// write for the queue completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         let now = self.context.now();
-        if self.records.loading().is_some() {
-            // The queue is scheduled again when the filters of the mailboxes are known.
-            return;
-        }
-        let mut suspended = 0;
         while let Some(queue) = self.destinations.queue(key)
             && queue.usage().consumers() < MAX_FIRINGS as u64
         {
@@ -239,10 +233,7 @@ impl Machine {
                 return self.tasks.push(Task::Dispatch(key));
             }
             if self.suspend_if_denied(key.at(position), &job, target) {
-                suspended += 1;
-                if suspended == MAX_JOBS_PER_STEP {
-                    return self.timers.insert(now.saturating_add(STEP_INTERVAL), Timer::RetryDispatch(key));
-                }
+                self.context.budget().charge(COPY_COST);
             } else if !self.fire(key.at(position), &job, target) {
                 // Rounding lets repeated attempts share one timer.
                 let retry = Timestamp((now.0 + 1).next_multiple_of(FULL_POLL_MILLIS));
@@ -359,9 +350,9 @@ impl Machine {
             removed.entry.release(&mut self.cache);
         }
         if let Some(routed) = routed {
-            self.scheduler.set_subscription_limit(newest_subscription);
+            self.publications.set_subscription_limit(newest_subscription);
             self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
-            self.scheduler.set_subscription_limit(None);
+            self.publications.set_subscription_limit(None);
         }
     }
 

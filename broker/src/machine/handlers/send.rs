@@ -24,10 +24,8 @@ use crate::machine::admission::{DuplicateKey, Original, SendRequest};
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
-use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
-use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -53,7 +51,7 @@ impl Machine {
         if self.handle_duplicate(request, &send) {
             return Ok(());
         }
-        if let Err(error) = self.check_job(connection, &send.message) {
+        if let Err(error) = self.check_send_quotas(connection, &send.message) {
             self.reject_send(request, &send, &error);
             return Ok(());
         }
@@ -62,25 +60,6 @@ impl Machine {
             Err(resource) => self.block_send(request, send, resource),
         }
         Ok(())
-    }
-
-    fn prepare_send(
-        &mut self,
-        connection: ConnectionKey,
-        message: &mut Arc<Message>,
-    ) -> Result<(), ProviderError> {
-        if self.destinations.has_forward_rules() {
-            self.create_mirrors(connection, message)?;
-        }
-        self.divert_if_scheduled(connection, message)?;
-        let destination = message.headers().destination.as_ref().ok_or_else(no_destination)?;
-        if self.mailboxes.attachment(connection).is_some() {
-            self.check_state_quota(connection, message)?;
-            if self.is_transient(destination) {
-                return Ok(());
-            }
-        }
-        self.create_for_send(connection, destination)
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
@@ -112,17 +91,11 @@ impl Machine {
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
         let Some(to) = &headers.destination else { return false };
-        if !headers.is_persistent() {
-            return false;
-        }
-        if self.state_key_of(sender, message).is_some() {
+        if self.has_record(sender, message) {
             return true;
         }
-        if to.is_temporary() {
+        if !headers.is_persistent() || to.is_temporary() {
             return false;
-        }
-        if to.is_topic() && RetainedMessages::is_flagged(message) {
-            return true;
         }
         if !to.is_topic() && !self.destinations.has_forward_rules() {
             return true;
@@ -188,41 +161,24 @@ impl Machine {
     /// non-transacted message is persisted if necessary and then enqueued.
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
         let (message, used_before) = (send.message, self.cache.used());
-        if self.mailboxes.attachment(request.connection).is_some()
-            && let Some(destination) = &message.headers().destination
-        {
-            self.create_transient_topic(destination);
-        }
-        let routed = self.route_send(Arc::clone(&message), request.connection).expected();
+        let routed = self.route_admitted(request.connection, &message).expected();
         let id = message.headers().message_id.as_ref().expected();
         let (Some(mut routed), Some(id)) = (routed, id) else {
             return self.confirm(request.id, Err(no_destination()));
         };
-        routed.charge = self.charge_job(request.connection, &message);
         self.charge(ticket, &mut routed);
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
         }
         let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None);
-        let state_key = self.state_key_of(request.connection, &message);
-        if append.is_some() || state_key.is_some() {
-            let target = routed.target;
-            let body = match target {
-                Target::Topic(_) => routed.message.body().cloned(),
-                Target::Queue(_) => None,
-            };
+        let side = self.side_writes(request.connection, &message, &routed, append.is_some());
+        if append.is_some() || !side.operations.is_empty() {
             self.dedup.begin_storing(qualify(sender(&message), id));
             self.writes.begin_batch(append, OnStored::Send { routed, message, request });
-            if let Some(key) = state_key {
-                self.add_state_of_send(key);
-            }
-            if let Some(body) = body {
-                self.store_retained_early(target, &body);
-            }
-            return;
+            return self.writes.join_last(side);
         }
-        let write_count = self.records.write_count();
+        let write_count = self.retained.write_count();
         self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
         self.confirm_enqueued(request.id, write_count);
     }
@@ -331,7 +287,7 @@ impl Machine {
     ) {
         let Some(id) = send_id(message).expected() else { return };
         let resends = self.dedup.end_storing(&id);
-        let write_count = self.records.write_count();
+        let write_count = self.retained.write_count();
         let result = match outcome {
             Ok(()) => {
                 self.dedup.record_stored(&id);
@@ -381,9 +337,9 @@ impl Machine {
             Target::Queue(queue) => {
                 self.enqueue_charged(queue, routed.message, reason, routed.store_charge.as_ref());
                 if let Some(charge) = routed.charge
-                    && let Some(jobs) = self.destinations.queue_mut(queue).and_then(Queue::job_ids_mut)
+                    && let Some(queue) = self.destinations.queue_mut(queue)
                 {
-                    jobs.charge_newest(*charge);
+                    queue.charge_newest(*charge);
                 }
             }
             Target::Topic(topic) => {
@@ -433,7 +389,7 @@ impl Machine {
         {
             spills.committed.insert(id, at);
         }
-        if self.scheduler.excludes(key) && queue.destination().is_topic() {
+        if self.publications.excludes(key) && queue.destination().is_topic() {
             // The subscription is newer than the message, so it has lost nothing.
             return self.delete(at, RemoveReason::Discarded);
         }

@@ -58,7 +58,7 @@ impl Machine {
         confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
     }
 
-    pub(super) fn apply(&mut self, now: Moment, inputs: impl IntoIterator<Item = Input>) {
+    fn apply(&mut self, now: Moment, inputs: impl IntoIterator<Item = Input>) {
         let is_set_back = now.skew_millis < self.context.moment().skew_millis;
         self.context.advance_to(now);
         if is_set_back {
@@ -78,17 +78,6 @@ impl Machine {
         self.context.renew_budget();
         let mut follows_completion = false;
         for input in inputs {
-            if let Some(loading) = self.records.loading()
-                && is_request(&input)
-            {
-                loading.inputs.push(input);
-                continue;
-            }
-            let input = match &mut self.held {
-                Some(held) => held.hold(input),
-                None => Some(input),
-            };
-            let Some(input) = input else { continue };
             let is_completion = matches!(input, Input::Stored { .. });
             if is_completion {
                 // Consecutive completions, as from a group commit, share one dispatch pass.
@@ -132,7 +121,7 @@ impl Machine {
         effects.await_records = self.marks.take_waiting();
         effects.await_records.extend(self.attempts.take_waiting());
         self.sweep_marks();
-        effects.load = self.pager.take_requests();
+        effects.load.extend(self.pager.take_requests());
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
         effects.wake_at = if self.tasks.is_empty() {
@@ -186,6 +175,9 @@ impl Machine {
             Task::Admit | Task::UnblockFromStore => self.admit_blocked_sends(),
             Task::BlockOnStore => self.move_memory_waiters(),
             Task::RetryDeadLetters => self.resume_dead_letters(),
+            Task::Replay(queue) => self.continue_replays(queue),
+            Task::ExpireDuplicateIds => self.expire_duplicate_ids(),
+            Task::ReviewSuspendedJobs => self.review_suspended_jobs(),
             Task::Announce => _ = self.announce(),
             Task::Evict(connection) => self.evict_if_over_limit(connection),
         }
@@ -203,11 +195,8 @@ impl Machine {
             Timer::CheckSlowConsumers => self.check_slow_consumers(),
             Timer::Cleanup => self.clean_up(),
             Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
-            Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
-            Timer::Will(number) => self.publish_will(number),
-            Timer::MailboxExpiry(number) => self.expire_mailbox(number),
-            Timer::ReplayRetained(number) => self.continue_replays(number),
-            Timer::DeleteGroups => self.delete_abandoned_groups(),
+            Timer::RetryReplay(queue) => self.continue_replays(queue),
+            Timer::Mailbox(timer) => self.on_mailbox_timer(timer),
         }
     }
 
@@ -238,10 +227,11 @@ impl Machine {
                 self.close_connection(connection, &Cause::failure("the consumer's connection was lost"));
             }
             Input::Stored { batch, outcome } => self.on_stored(batch, &outcome),
-            Input::Loaded { messages } => self.on_loaded(messages),
+            Input::Loaded { messages } => {
+                self.on_retained_loaded(&messages);
+                self.on_loaded(messages);
+            }
             Input::Scanned { page, result } => self.on_scanned(page, result),
-            Input::DuplicateIdsLoaded { records, is_last } => self.on_duplicate_ids_loaded(records, is_last),
-            Input::RecordsLoaded { records, is_last } => self.on_records_loaded(records, is_last),
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
@@ -476,10 +466,9 @@ impl Machine {
                         self.charge_new_owner(swap.new_name());
                     }
                 }
-                OnStored::Record(record) => self.on_record_stored(*record, outcome),
+                OnStored::Retained(topic, ids) => self.on_retained_stored(topic, ids, outcome),
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
-                OnStored::MailboxResumed { mailbox, request } => self.confirm_resumed(mailbox, request),
-                OnStored::Will { number, routed } => self.on_will_stored(number, routed, outcome.is_ok()),
+                OnStored::Mailbox(write) => self.on_mailbox_stored(*write, outcome.is_ok()),
                 OnStored::Replay(write) => self.on_replay_stored(*write, outcome.is_ok()),
                 OnStored::Pause { queue, is_paused } => {
                     if outcome.is_ok() {
@@ -520,16 +509,4 @@ impl Machine {
             self.confirm(request, Ok(Confirmation::Done));
         }
     }
-}
-
-/// Returns whether `input` comes from a client or an operator.
-fn is_request(input: &Input) -> bool {
-    matches!(
-        input,
-        Input::Connect { .. }
-            | Input::Command { .. }
-            | Input::Disconnected { .. }
-            | Input::Admin { .. }
-            | Input::DeleteDestination { .. }
-    )
 }

@@ -34,6 +34,11 @@ impl Machine {
         if let Some(operation) = transaction.begin_storing(decision) {
             self.mark_in_doubt(key, decision);
             self.writes.record(operation);
+            for record in
+                self.duplicate_ids.records_of(key, decision == Decision::Prepare, self.context.wall())
+            {
+                self.writes.extend_last(record);
+            }
             self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
             if let Some(transaction) = self.transactions.remove(key).expected() {
@@ -116,7 +121,7 @@ impl Machine {
         }
         let Some(transaction) = self.transactions.remove(key).expected() else { return };
         self.notify_participants(key, transaction.participants(), true);
-        let (work, write_count) = (transaction.into_work(), self.records.write_count());
+        let (work, write_count) = (transaction.into_work(), self.retained.write_count());
         for id in self.duplicate_ids.take_keys_of(key) {
             self.settle_duplicate_id(id, true);
         }

@@ -15,18 +15,20 @@ use super::mailbox::milliseconds;
 use super::routing::check_sendable;
 use super::send::no_destination;
 use crate::internal;
+use crate::machine::accounts::Debit;
 use crate::machine::admission::{Demand, Origin};
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::footprint::weight;
-use crate::machine::ids::{ConnectionKey, NO_CONNECTION, Target};
-use crate::machine::mailboxes::Will;
+use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
+use crate::machine::mailboxes::{MailboxWrite, Will};
 use crate::machine::records::RecordKey;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::store_writes::SideWrites;
+use crate::machine::timers::{MailboxTimer, Timer};
 
 /// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -55,14 +57,37 @@ impl Machine {
             Some(account) => Some(account.charge(Resource::Consumers, weight(message.size()) - 1)?),
             None => None,
         };
+        let debit = self.debit_will(connection, message.size())?;
         let mut message = message.clone();
         job::set_owner(&mut message, self.schedule_owner(connection));
-        Ok(Will { message, mailbox: 0, delay_millis: milliseconds(delay), due: None, charge })
+        Ok(Will { message, mailbox: 0, delay_millis: milliseconds(delay), due: None, charge, debit })
+    }
+
+    /// Charges a large will to a nearly full store. A small one always fits, so that devices can connect and drain it.
+    fn debit_will(
+        &self,
+        connection: ConnectionKey,
+        size: usize,
+    ) -> Result<Option<Arc<Debit>>, ProviderError> {
+        if weight(size) == 1 {
+            return Ok(None);
+        }
+        let (user, size) = (self.clients.user(connection), size as u64);
+        if self.admission.store_full_reason().is_some() || self.store_account.remaining(&user) < size {
+            let reason = format!("the store has no room for a will of {size} bytes (`broker.store_limit`)");
+            return Err(ProviderError::QuotaExceeded { reason });
+        }
+        if self.store_account.share().is_none() {
+            return Ok(None);
+        }
+        Ok(Some(self.store_account.debit(&user, size)))
     }
 
     pub(super) fn add_will(&mut self, will: Will) -> u64 {
         let number = self.mailboxes.next_number();
-        self.write_record(RecordKey::Will(number), Some(will.to_record()));
+        if let Some(record) = will.to_record(number).expected() {
+            self.writes.record(record);
+        }
         self.mailboxes.insert_will(number, will);
         number
     }
@@ -90,9 +115,9 @@ impl Machine {
     pub(super) fn set_will_due(&mut self, number: u64, due: Timestamp) {
         let Some(will) = self.mailboxes.will(number).expected() else { return };
         if let Some(earlier) = will.due.replace(due) {
-            self.timers.remove(earlier, Timer::Will(number));
+            self.timers.remove(earlier, Timer::Mailbox(MailboxTimer::Will(number)));
         }
-        self.timers.insert(due, Timer::Will(number));
+        self.timers.insert(due, Timer::Mailbox(MailboxTimer::Will(number)));
     }
 
     /// Returns whether the will exists and is still waiting for its delay.
@@ -105,15 +130,17 @@ impl Machine {
         if let Some(will) = self.mailboxes.will(number).expected()
             && let Some(due) = will.due
         {
-            self.timers.remove(due, Timer::Will(number));
+            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Will(number)));
         }
         self.mailboxes.remove_will(number);
-        self.write_record(RecordKey::Will(number), None);
+        self.writes.record(RecordKey::Will(number).delete());
     }
 
     pub(super) fn publish_will(&mut self, number: u64) {
         let now = self.context.wall();
         let Some(will) = self.mailboxes.will(number).expected() else { return };
+        // The message takes the place of the record.
+        drop(will.debit.take());
         let mut message = will.message.clone();
         let Some(target) = message.headers().destination.clone().expected() else { return };
         self.context.budget().charge(4 * COPY_COST);
@@ -137,9 +164,10 @@ impl Machine {
             Ok(ticket) => ticket,
             Err(limit) => {
                 self.warn_waiting(&demand, limit, "wills are waiting");
-                return self
-                    .timers
-                    .insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
+                return self.timers.insert(
+                    self.context.now().saturating_add(RETRY_DELAY),
+                    Timer::Mailbox(MailboxTimer::Will(number)),
+                );
             }
         };
         self.create_transient_topic(&target);
@@ -148,19 +176,13 @@ impl Machine {
             return self.cancel_will(number);
         };
         self.charge(ticket, &mut routed);
-        let mut topics = Vec::new();
-        for part in std::iter::once(&routed).chain(&routed.forwards) {
-            if let (Target::Topic(_), Some(body)) = (part.target, part.message.body()) {
-                topics.push((part.target, Arc::clone(body)));
-            }
-        }
+        let mut side = SideWrites::default();
+        side.operations.push(RecordKey::Will(number).delete());
+        self.retain_early(&routed, &mut side);
         // Like a dead letter, a will has no sender who could repeat it if the store is full.
         let append = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None);
-        self.writes.begin_batch(append, OnStored::Will { number, routed });
-        self.add_record(RecordKey::Will(number), None);
-        for (topic, body) in topics {
-            self.store_retained_early(topic, &body);
-        }
+        self.writes.begin_batch(append, OnStored::Mailbox(Box::new(MailboxWrite::Will { number, routed })));
+        self.writes.join_last(side);
     }
 
     /// Ends the publication of a will. Nothing can cancel the will in the meantime, because its delay is over.
@@ -170,17 +192,10 @@ impl Machine {
             self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
         } else {
             self.cache.release_routed(routed);
-            self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Will(number));
-        }
-    }
-
-    pub(super) fn recover_will(&mut self, number: u64, record: Option<&Message>) {
-        self.mailboxes.reserve_number(number);
-        if let Some(record) = record
-            && let Some(will) = Will::recovered(record).expected()
-        {
-            self.mailboxes.reserve_number(will.mailbox);
-            self.mailboxes.insert_will(number, will);
+            self.timers.insert(
+                self.context.now().saturating_add(RETRY_DELAY),
+                Timer::Mailbox(MailboxTimer::Will(number)),
+            );
         }
     }
 }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
+use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Message, Timestamp};
 
@@ -95,8 +96,8 @@ pub(crate) struct Queue {
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
-    /// Whether the store may hold a placeholder subscription that describes this queue.
-    has_placeholder: bool,
+    /// Whether the store may hold settings of this queue.
+    has_settings: bool,
     /// `None` while the queue has neither messages nor consumers.
     arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
@@ -139,7 +140,7 @@ impl Queue {
             charged_bytes: 0,
             usage: Usage::default(),
             is_closed: false,
-            has_placeholder: false,
+            has_settings: false,
             arrivals: None,
             last_store_sequence: Some(0),
             dispatcher: Dispatcher::default(),
@@ -315,12 +316,19 @@ impl Queue {
         self.dispatcher.is_paused()
     }
 
-    pub(crate) fn has_placeholder(&self) -> bool {
-        self.has_placeholder
+    /// Keeps a quota charge for as long as the newest message stays. Only scheduled messages have one.
+    pub(crate) fn charge_newest(&mut self, charge: Charge) {
+        if let Some(jobs) = self.job_ids_mut() {
+            jobs.charge_newest(charge);
+        }
     }
 
-    pub(crate) fn note_placeholder(&mut self) {
-        self.has_placeholder = true;
+    pub(crate) fn has_settings(&self) -> bool {
+        self.has_settings
+    }
+
+    pub(crate) fn note_setting(&mut self) {
+        self.has_settings = true;
     }
 
     /// Returns when the oldest message arrived, or `None` if the queue is empty.

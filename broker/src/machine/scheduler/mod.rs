@@ -68,21 +68,13 @@ pub(crate) struct Scheduler {
     /// The highest message id and the highest queue key at the end of recovery. They identify the scheduled
     /// messages and subscriptions that existed before the restart.
     recovered: (StoredId, QueueKey),
-    /// The key of the newest subscription that may receive the scheduled message being enqueued.
-    /// Subscriptions with a greater key were created after the message was sent. `None` if no limit applies.
-    subscription_limit: Option<QueueKey>,
     suspended: SuspendedJobs,
 }
 
 impl Scheduler {
     pub(crate) fn new(config: &BrokerConfig) -> Self {
         let calendar = Calendar::new(&config.scheduler_time_zone);
-        Self {
-            calendar,
-            recovered: (StoredId(0), QueueKey(0)),
-            subscription_limit: None,
-            suspended: SuspendedJobs::default(),
-        }
+        Self { calendar, recovered: (StoredId(0), QueueKey(0)), suspended: SuspendedJobs::default() }
     }
 
     pub(crate) fn calendar(&self) -> &Calendar {
@@ -103,18 +95,5 @@ impl Scheduler {
     /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
     pub(crate) fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
         job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
-    }
-
-    pub(crate) fn subscription_limit(&self) -> Option<QueueKey> {
-        self.subscription_limit
-    }
-
-    pub(crate) fn set_subscription_limit(&mut self, newest: Option<QueueKey>) {
-        self.subscription_limit = newest;
-    }
-
-    /// Returns whether `subscription` was created too late to receive the scheduled message being enqueued.
-    pub(crate) fn excludes(&self, subscription: QueueKey) -> bool {
-        self.subscription_limit.is_some_and(|newest| subscription > newest)
     }
 }
