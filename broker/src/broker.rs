@@ -83,7 +83,10 @@ impl Broker {
         (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
         status.scrub = self.0.scrub_status();
         let mut probes = Vec::new();
-        for chunk in self.destinations().chunks(DESTINATIONS_PER_QUERY) {
+        let mut destinations = self.destinations();
+        destinations.extend(crate::machine::mailbox_topic());
+        destinations.sort();
+        for chunk in destinations.chunks(DESTINATIONS_PER_QUERY) {
             let now = self.0.now();
             self.0.query(|machine| {
                 let describe = |destination| machine.destination_status(destination, &holds, now);
@@ -101,6 +104,13 @@ impl Broker {
         let now = self.0.now();
         self.0.probe_ages(self.0.query(|machine| machine.age_probes(destination)));
         self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
+    }
+
+    /// Returns the number of messages with the property `ActiveMQ.Retain` that the matching topics retain.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retained_count(&self, topics: &Destination) -> u64 {
+        self.0.query(|machine| machine.retained_count(topics))
     }
 
     /// Returns the open connections, oldest first.

@@ -64,6 +64,7 @@ discard_reasons! {
     Application, "application", DEBUG, "the consumer chose to discard the message";
     UnroutableReply, "unroutable_reply", DEBUG, "the reply had no destination, or no request was waiting for it";
     NotRetained, "not_retained", WARN, "the message was published, but its topic had no room to retain it";
+    SlowSubscriber, "slow_subscriber", WARN, "an MQTT subscriber was too far behind for a message that it gets at most once";
 }
 
 static TOTALS: [AtomicU64; DiscardReason::ALL.len()] = [const { AtomicU64::new(0) }; _];

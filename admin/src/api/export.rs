@@ -77,8 +77,17 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     };
     let mut preamble = VecDeque::from([header]);
     let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
-    if prepared > 0 || mqtt_subscriptions > 0 {
-        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_subscriptions });
+    let topics = match only {
+        Some(destination) => destination,
+        None => Destination::topic(">")?,
+    };
+    let retained_messages = broker.retained_count(&topics);
+    if prepared > 0 || mqtt_subscriptions > 0 || retained_messages > 0 {
+        preamble.push_back(Record::Omitted {
+            prepared_branches: prepared as u64,
+            mqtt_subscriptions,
+            retained_messages,
+        });
     }
     let exporter = Exporter { caller, preamble, sections, cursor: None, messages: 0, is_finished: false };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));

@@ -120,9 +120,10 @@ impl Importer {
             Record::Header { version, .. } => {
                 return Err(ApiError::bad_request(format!("unsupported export version {version}")));
             }
-            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
+            Record::Omitted { prepared_branches, mqtt_subscriptions, retained_messages } => {
                 caller.audit.add("omitted_branches", prepared_branches);
                 caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
+                caller.audit.add("omitted_retained_messages", retained_messages);
             }
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;

@@ -31,6 +31,9 @@ pub enum Record {
         /// The number of persistent MQTT sessions and of MQTT shared subscriptions.
         #[serde(default)]
         mqtt_subscriptions: u64,
+        /// The number of messages that topics retain because their publishers asked for it.
+        #[serde(default)]
+        retained_messages: u64,
     },
     /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {

@@ -24,6 +24,7 @@ use super::accounts::Debit;
 use super::cache::RoutedMessage;
 use super::footprint;
 use super::ids::{ConnectionKey, QueueKey, RequestId, Target};
+use super::queue::Shedding;
 use super::records::{Fields, MailboxPart, RecordKey};
 
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
@@ -241,9 +242,8 @@ impl Mailbox {
         Err(ProviderError::QuotaExceeded { reason })
     }
 
-    /// Returns whether a filter has asked for every persistent message, however slow the consumer is.
-    pub(crate) fn is_reliable(&self) -> bool {
-        self.reliable_filters > 0
+    pub(crate) fn shedding(&self) -> Shedding {
+        if self.reliable_filters > 0 { Shedding::NonPersistent } else { Shedding::All }
     }
 
     fn resize(&mut self, added: usize, removed: usize) {
@@ -330,6 +330,11 @@ impl Mailboxes {
 
     pub(crate) fn remove(&mut self, number: u64) -> Option<Mailbox> {
         self.mailboxes.remove(&number).map(|mailbox| *mailbox)
+    }
+
+    /// Returns the queues of all mailboxes in ascending order.
+    pub(crate) fn queues(&self) -> BTreeSet<QueueKey> {
+        self.mailboxes.values().map(|mailbox| mailbox.queue).collect()
     }
 
     /// Returns the numbers of all mailboxes in ascending order.
@@ -423,6 +428,11 @@ pub(crate) fn key_of(filter: &MailboxFilter) -> FilterKey {
 /// Returns the private topic of the mailbox `number`.
 pub(crate) fn topic_of(number: u64) -> Option<Destination> {
     Destination::topic(&format!("{MAILBOX_TOPIC_PREFIX}{number}.>")).ok()
+}
+
+/// Returns the topic under which monitoring lists all mailboxes as its subscriptions.
+pub(crate) fn common_topic() -> Option<Destination> {
+    Destination::topic(&format!("{MAILBOX_TOPIC_PREFIX}>")).ok()
 }
 
 /// The inverse of [`topic_of`]. Returns `None` for any other destination.

@@ -44,6 +44,7 @@ pub use io::{
     AdminAction, AdminRequest, Batch, Discard, Effects, FlowWarning, Input, MessageOperation,
     QuarantinedMessage, SlotUpdate, SpillRequest,
 };
+pub(crate) use mailboxes::common_topic as mailbox_topic;
 pub(crate) use queue::AgeProbe;
 pub use queue::{BrowseCursor, BrowsedMessage};
 pub(crate) use scheduler::{JobCandidate, job, time_zone};

@@ -3,7 +3,7 @@
 //! The table is a trie of name segments. A lookup follows only the branches that match the name, so its cost
 //! does not depend on the number of other bindings.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::str::Split;
 use std::sync::Arc;
 
@@ -35,19 +35,22 @@ pub(super) struct Bindings {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// The bindings whose pattern ends at this node.
-    bindings: BTreeSet<Binding>,
+    /// The bindings whose pattern ends at this node, in ascending order.
+    bindings: Vec<Binding>,
     /// The subtrees, keyed by the next segment of the pattern, which can be `*` or `>`.
     children: HashMap<Box<str>, Node, DefaultHashBuilder>,
+    /// One further subtree. Most nodes have no other, and a map would allocate room for four.
+    first_child: Option<Box<(Box<str>, Node)>>,
 }
 
 impl Bindings {
     pub(super) fn insert(&mut self, pattern: &Destination, binding: &Binding) {
         for member in pattern.members() {
             let segments = member.name().split('.');
-            let node =
-                segments.fold(self.root(&member), |node, it| node.children.entry(it.into()).or_default());
-            node.bindings.insert(binding.clone());
+            let node = segments.fold(self.root(&member), Node::child_or_new);
+            if let Err(index) = node.bindings.binary_search(binding) {
+                node.bindings.insert(index, binding.clone());
+            }
         }
     }
 
@@ -65,17 +68,38 @@ impl Bindings {
     /// patterns is visited once per pattern. Temporary destinations never match.
     pub(super) fn for_each_match(&self, destination: &Destination, mut visit: impl FnMut(&Binding)) {
         let root = if destination.is_topic() { &self.topics } else { &self.queues };
-        if !root.children.is_empty() && !destination.is_temporary() {
+        if !root.is_empty() && !destination.is_temporary() {
             root.visit(destination.name().split('.'), &mut visit);
         }
     }
 }
 
 impl Node {
+    fn is_empty(&self) -> bool {
+        self.bindings.is_empty() && self.first_child.is_none() && self.children.is_empty()
+    }
+
+    fn child(&self, segment: &str) -> Option<&Self> {
+        match self.first_child.as_deref() {
+            Some((name, child)) if **name == *segment => Some(child),
+            _ => self.children.get(segment),
+        }
+    }
+
+    fn child_or_new(&mut self, segment: &str) -> &mut Self {
+        if self.first_child.is_none() && self.children.is_empty() {
+            self.first_child = Some(Box::new((segment.into(), Self::default())));
+        }
+        match self.first_child.as_deref_mut() {
+            Some((name, child)) if **name == *segment => child,
+            _ => self.children.entry(segment.into()).or_default(),
+        }
+    }
+
     fn visit(&self, mut segments: Split<'_, char>, visit: &mut impl FnMut(&Binding)) {
-        self.children.get(">").into_iter().flat_map(|rest| &rest.bindings).for_each(&mut *visit);
+        self.child(">").into_iter().flat_map(|rest| &rest.bindings).for_each(&mut *visit);
         let Some(segment) = segments.next() else { return self.bindings.iter().for_each(visit) };
-        for child in [segment, "*"].into_iter().filter_map(|key| self.children.get(key)) {
+        for child in [segment, "*"].into_iter().filter_map(|key| self.child(key)) {
             child.visit(segments.clone(), visit);
         }
     }
@@ -83,19 +107,31 @@ impl Node {
     /// Removes a binding and prunes any trie nodes that become empty.
     fn remove(&mut self, mut segments: Split<'_, char>, binding: &Binding) {
         let Some(segment) = segments.next() else {
-            self.bindings.remove(binding);
+            if let Ok(index) = self.bindings.binary_search(binding) {
+                self.bindings.remove(index);
+            }
             return;
         };
-        let Some(child) = self.children.get_mut(segment) else { return };
-        child.remove(segments, binding);
-        if child.bindings.is_empty() && child.children.is_empty() {
-            self.children.remove(segment);
+        if let Some((name, child)) = self.first_child.as_deref_mut()
+            && **name == *segment
+        {
+            child.remove(segments, binding);
+            if child.is_empty() {
+                self.first_child = None;
+            }
+        } else if let Some(child) = self.children.get_mut(segment) {
+            child.remove(segments, binding);
+            if child.is_empty() {
+                self.children.remove(segment);
+            }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -116,7 +152,7 @@ mod tests {
                 let expected = patterns.iter().filter(|it| it.includes(&topic)).cloned().map(Binding::Forward);
                 prop_assert_eq!(found, expected.collect::<BTreeSet<_>>());
             }
-            prop_assert!(table.topics.children.is_empty());
+            prop_assert!(table.topics.is_empty());
         }
     }
 }

@@ -72,7 +72,7 @@ impl Machine {
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
         let dlq = match failure {
             Some(_) => queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate),
-            None => queue.policy().expiry_queue(&origin, entry.message().is_persistent()),
+            None => queue.expiry_queue(&origin, entry.message().is_persistent()),
         };
         let Some(dlq) = dlq else {
             let reason = match failure {

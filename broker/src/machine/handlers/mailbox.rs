@@ -22,7 +22,7 @@ use crate::machine::destinations::Replay;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
 use crate::machine::mailboxes::{self, Attachment, Filter, FilterKey, GROUP_MARKER, Mailbox, MailboxWrite};
-use crate::machine::queue::Queue;
+use crate::machine::queue::{Queue, Shedding};
 use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::{MailboxTimer, Timer};
@@ -171,6 +171,12 @@ impl Machine {
         }
     }
 
+    fn set_shedding(&mut self, queue: QueueKey, shedding: Shedding) {
+        if let Some(queue) = self.destinations.queue_mut(queue).expected() {
+            queue.set_shedding(shedding);
+        }
+    }
+
     fn queue_of_consumer(&self, key: ConsumerKey) -> Option<QueueKey> {
         self.clients.consumer(key)?.queues().next()
     }
@@ -234,6 +240,8 @@ impl Machine {
         }
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
             mailbox.insert_filter(filter);
+            let shedding = mailbox.shedding();
+            self.set_shedding(queue, shedding);
         }
         self.continue_replays(queue);
         Ok(())
@@ -274,6 +282,8 @@ impl Machine {
         let Some(filter) = mailbox.remove_filter(key) else { return Ok(()) };
         let has_replay_record = self.replays.cancel((mailbox.queue, filter.id));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
+        let shedding = mailbox.shedding();
+        self.set_shedding(queue, shedding);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
             self.writes.record(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
@@ -382,6 +392,7 @@ impl Machine {
             && let Some(durable) = self.durables.get(name)
         {
             self.destinations.set_durable_offline(queue, durable.consumers.is_empty());
+            self.set_shedding(queue, Shedding::NonPersistent);
         }
     }
 
@@ -466,6 +477,7 @@ impl Machine {
             return;
         }
         self.destinations.set_durable_offline(queue, true);
+        self.set_shedding(queue, Shedding::NonPersistent);
     }
 
     pub(super) fn recover_mailbox_part(

@@ -380,6 +380,7 @@ impl Machine {
         };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
+        let is_shed = reason == EnqueueReason::Sent && queue.sheds(&message, self.cache.shedding_threshold());
         let at = key.at(queue.push(message, reason, self.context.now()));
         if let Some(charge) = store_charge {
             queue.keep_store_charge(at.position, charge);
@@ -392,6 +393,9 @@ impl Machine {
         if self.publications.excludes(key) && queue.destination().is_topic() {
             // The subscription is newer than the message, so it has lost nothing.
             return self.delete(at, RemoveReason::Discarded);
+        }
+        if is_shed {
+            return self.discard(at, DiscardReason::SlowSubscriber);
         }
         if is_paged_out {
             self.pager.mark_unloadable(at);

@@ -14,8 +14,10 @@ use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::{QueueKey, Target};
+use crate::machine::mailboxes;
 use crate::machine::queue::{AgeProbe, Queue};
 use crate::machine::state::Machine;
+use crate::status::stats::DestinationStats;
 use crate::status::{
     BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
 };
@@ -56,12 +58,25 @@ impl Machine {
 
     /// Returns the store reads that would bring the age of a destination's oldest message up to date.
     pub(crate) fn age_probes(&self, destination: &Destination) -> Vec<AgeProbe> {
-        match self.destinations.find(destination) {
-            Some(target) if !is_internal(destination) => {
-                self.destinations.queues_of(target).filter_map(Queue::age_probe).collect()
-            }
-            _ => Vec::new(),
+        let queues =
+            self.monitored(destination).into_iter().flat_map(|target| self.destinations.queues_of(target));
+        queues.filter_map(Queue::age_probe).collect()
+    }
+
+    /// Returns what monitoring shows under the name `destination`. A topic for each mailbox would swamp it.
+    fn monitored(&self, destination: &Destination) -> Vec<Target> {
+        if !is_internal(destination) {
+            return self.destinations.find(destination).into_iter().collect();
         }
+        if mailboxes::common_topic().as_ref() != Some(destination) {
+            return Vec::new();
+        }
+        self.mailboxes
+            .queues()
+            .into_iter()
+            .filter_map(|key| self.destinations.queue(key))
+            .map(Queue::target)
+            .collect()
     }
 
     /// Records the result of a probe. It affects only monitoring, so it needs no step.
@@ -78,22 +93,28 @@ impl Machine {
         holds: &Holds,
         now: Moment,
     ) -> Option<DestinationStatus> {
-        if is_internal(destination) {
-            return None;
-        }
-        let target = self.destinations.find(destination)?;
+        let targets = self.monitored(destination);
+        let target = *targets.first()?;
         let mut status = DestinationStatus {
-            destination: self.destinations.name(target)?.clone(),
-            stats: self.destinations.stats(target),
+            destination: if is_internal(destination) {
+                destination
+            } else {
+                self.destinations.name(target)?
+            }
+            .clone(),
+            stats: DestinationStats::default(),
             is_dead_letter_queue: false,
             consumers: 0,
-            memory_used: self.cache.used_by(target),
+            memory_used: targets.iter().map(|target| self.cache.used_by(*target)).sum(),
             blocked_sends: holds.blocked_sends.get(destination).copied().unwrap_or(0),
             is_paused: false,
             oldest_message_age: None,
             wait_reasons: Vec::new(),
         };
-        for queue in self.destinations.queues_of(target) {
+        for target in &targets {
+            status.stats.add(&self.destinations.stats(*target));
+        }
+        for queue in targets.iter().flat_map(|target| self.destinations.queues_of(*target)) {
             let consumers = queue.dispatcher().consumers().filter_map(|key| self.clients.consumer(key));
             let consumers: Vec<_> = consumers.filter(|consumer| !consumer.is_closed()).collect();
             status.consumers += consumers.len();

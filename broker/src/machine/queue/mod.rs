@@ -78,6 +78,17 @@ pub(crate) enum Overflow {
     Length(u64),
 }
 
+/// The backlog below which a queue sheds no message, however large.
+const MIN_SHEDDING_BACKLOG: u64 = 16;
+
+/// The new messages that a subscription drops for a slow consumer instead of blocking their publishers, as MQTT's users
+/// expect. Such a subscription also deletes expired messages instead of dead-lettering them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shedding {
+    NonPersistent,
+    All,
+}
+
 #[derive(Debug)]
 pub(crate) struct Queue {
     key: QueueKey,
@@ -98,6 +109,8 @@ pub(crate) struct Queue {
     is_closed: bool,
     /// Whether the store may hold settings of this queue.
     has_settings: bool,
+    /// `None` unless the queue belongs to a mailbox or to a group of them.
+    shedding: Option<Shedding>,
     /// `None` while the queue has neither messages nor consumers.
     arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
@@ -141,6 +154,7 @@ impl Queue {
             usage: Usage::default(),
             is_closed: false,
             has_settings: false,
+            shedding: None,
             arrivals: None,
             last_store_sequence: Some(0),
             dispatcher: Dispatcher::default(),
@@ -321,6 +335,28 @@ impl Queue {
         if let Some(jobs) = self.job_ids_mut() {
             jobs.charge_newest(charge);
         }
+    }
+
+    pub(crate) fn set_shedding(&mut self, shedding: Shedding) {
+        self.shedding = Some(shedding);
+    }
+
+    /// Returns whether the queue drops `message` because its consumer is more than about `max_bytes` behind.
+    pub(crate) fn sheds(&self, message: &MessageRef, max_bytes: u64) -> bool {
+        let may_drop = match self.shedding {
+            None => false,
+            Some(Shedding::NonPersistent) => !message.is_persistent(),
+            Some(Shedding::All) => true,
+        };
+        may_drop && self.backlog().len() >= MIN_SHEDDING_BACKLOG.max(max_bytes / message.size().max(1))
+    }
+
+    /// Returns the queue for an expired message from `source`, or `None` to discard the message.
+    pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
+        if self.shedding.is_some() && !self.policy().has_expiry_queue() {
+            return None;
+        }
+        self.policy().expiry_queue(source, is_persistent)
     }
 
     pub(crate) fn has_settings(&self) -> bool {

@@ -104,6 +104,10 @@ impl Policy {
         state.not_before_from(now.wall()).map(|time| now.to_steady(time))
     }
 
+    pub(crate) fn has_expiry_queue(&self) -> bool {
+        self.expiry_template.is_some()
+    }
+
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
     pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
         let template = self.expiry_template.as_ref().or(self.dlq_template.as_ref())?;
