@@ -12,7 +12,9 @@ use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
     MailboxFilter, OpenMailbox, ProviderError,
 };
-use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
+use corriere_core::{
+    Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
+};
 use corriere_store::{
     EnqueueReason, LifetimeStats, Recipient, Record, Recovered, RecoveredSubscription, ScanRange, StoreError,
     StoreOperation, StoredId,
@@ -664,4 +666,129 @@ fn number_of_topics_that_mailbox_connections_only_publish_to_is_bounded() {
     assert_eq!(harness.machine.destinations().len(), 16_384);
     harness.send(mailbox.connection, non_persistent(&topic("watched"), 17_000));
     assert_eq!(sequences(&harness.received(watcher)), [17_000]);
+}
+
+fn with_body(mut message: Message, bytes: usize) -> Message {
+    *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; bytes]));
+    message
+}
+
+fn discarded(harness: &Harness, reason: DiscardReason) -> u64 {
+    harness.discards.iter().filter(|it| it.reason == reason).map(|it| it.count).sum()
+}
+
+#[test]
+fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber() {
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 800_000, ..BrokerConfig::default() });
+    let (sender, expected) = (harness.connect(), (1..=20).collect::<Vec<u64>>());
+    for &n in &expected {
+        let request =
+            harness.send(sender, with_body(persistent_retained(&format!("state.{n:02}"), n), 10_000));
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("state.*"));
+    assert!(!harness.loads.is_empty());
+    assert_eq!(receive_all(&mut harness, mailbox), expected);
+
+    let consumer =
+        harness.custom_consumer(sender, &topic("state.*"), window(100), |it| it.is_retroactive = true);
+    assert_eq!(receive_all(&mut harness, consumer), expected);
+}
+
+#[test]
+fn unreadable_retained_message_is_counted_and_does_not_hold_up_the_others() {
+    let mut harness = Harness::new();
+    retain_states(&mut harness, 2);
+    let mut after = restart(&harness);
+    let (mailbox, _) = open(&mut after, "late", durable());
+    bind(&mut after, mailbox, filter("state.*"));
+    let stored = after.loads.remove(0);
+    after.step(Input::Loaded { messages: vec![(stored, Err(StoreError::NotFound { stored }))] });
+    assert_eq!(receive_all(&mut after, mailbox), [2]);
+    assert_eq!(discarded(&after, DiscardReason::NotRetained), 1);
+}
+
+#[test]
+fn filter_that_is_bound_while_a_retained_will_is_being_stored_receives_it() {
+    let mut harness = Harness::new();
+    let (_, device) = watcher_and_device(&mut harness);
+    let (late, _) = open(&mut harness, "late", OpenMailbox { expiry: Duration::ZERO, ..durable() });
+    harness.store_paused = true;
+    disconnect(&mut harness, device.connection);
+    harness.submit(late.connection, bind_command(filter("wills")));
+    harness.store_paused = false;
+    assert_eq!(receive_all(&mut harness, late), [1]);
+}
+
+#[test]
+fn full_store_delays_wills_and_refuses_only_large_ones() {
+    let mut harness = Harness::new();
+    let (watcher, device) = watcher_and_device(&mut harness);
+    harness.step(Input::StoreFull { reason: "no space".into() });
+    disconnect(&mut harness, device.connection);
+    assert!(receive_all(&mut harness, watcher).is_empty());
+
+    open(&mut harness, "small", with_will(2, MINUTE));
+    let will = Some(Arc::new(with_body(message(&topic("wills"), 3), 60_000)));
+    let connection = harness.connect_as(Some("large"));
+    let outcome = harness.call(connection, command(MailboxCommand::Open(OpenMailbox { will, ..durable() })));
+    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+
+    harness.step(Input::StoreSpaceAvailable);
+    assert_eq!(receive_all(&mut harness, watcher), [1]);
+}
+
+#[test]
+fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let sender = harness.connect();
+    let [slow, fast] = ["slow", "fast"].map(|client_id| {
+        let (mailbox, _) = open(&mut harness, client_id, durable());
+        bind(&mut harness, mailbox, filter("cam.>"));
+        mailbox
+    });
+    for n in 1..=200 {
+        harness.send(sender, with_body(non_persistent(&topic("cam.a"), n), 10_000));
+        assert_eq!(sequences(&harness.received(fast)), [n]);
+        harness.ack(fast, n, n, AckKind::Individual);
+    }
+    let kept = harness.received(slow).len() as u64;
+    assert_eq!(kept + discarded(&harness, DiscardReason::SlowSubscriber), 200);
+
+    harness.send(sender, with_body(message(&topic("cam.a"), 201), 10_000));
+    assert_eq!(sequences(&harness.received(slow)), [201]);
+    bind(&mut harness, slow, MailboxFilter { collects_offline: false, ..filter("cam.>") });
+    harness.send(sender, with_body(message(&topic("cam.a"), 202), 10_000));
+    assert!(harness.received(slow).is_empty());
+}
+
+#[test]
+fn expired_message_of_a_mailbox_is_deleted_and_counted() {
+    let mut harness = Harness::new();
+    let (sender, mailbox) = retain_states(&mut harness, 0);
+    bind(&mut harness, mailbox, filter("a"));
+    disconnect(&mut harness, mailbox.connection);
+    let mut expiring = message(&topic("a"), 1);
+    expiring.headers_mut().expiration = Some(harness.now.saturating_add(Duration::from_secs(1)));
+    harness.send(sender, expiring);
+    harness.advance(Duration::from_secs(2));
+    assert_eq!(discarded(&harness, DiscardReason::Expired), 1);
+    assert_eq!(harness.machine.destinations(), [topic("a")]);
+}
+
+#[test]
+fn filters_that_can_all_match_one_topic_are_limited() {
+    let mut harness = Harness::new();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    let deep = |n: u32| filter(&format!("{n}{}", ".*".repeat(15)));
+    for n in 0..256 {
+        bind(&mut harness, mailbox, deep(n));
+    }
+    let outcome = harness.call(mailbox.connection, bind_command(deep(256)));
+    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+    bind(&mut harness, mailbox, filter("plain.>"));
+    harness
+        .call_ok(mailbox.connection, command(MailboxCommand::Unbind { topic: deep(0).topic, group: None }));
+    bind(&mut harness, mailbox, deep(256));
 }

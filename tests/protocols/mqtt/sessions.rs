@@ -6,7 +6,7 @@ use rmqtt_codec::v5::{
     SubscribeAckReason,
 };
 
-use super::client::{Device, clean, id, persistent, puback, publish};
+use super::client::{Device, clean, id, persistent, puback, publish, pubrec};
 use super::start;
 
 fn with_will(connect: Connect, topic: &str, payload: &'static str) -> Connect {
@@ -111,4 +111,29 @@ async fn permissions_apply_and_sessions_belong_to_their_users() {
     ada.receive("allowed").await;
     drop((ada, eve));
     drop(app.stop().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ordinary_session_counts_as_one_durable_subscription_in_quotas_and_monitoring() {
+    let (app, url) = start("mqtt", "quotas.durable_subscriptions = 1").await;
+    let (mut device, _) = Device::connect(&url, persistent("device")).await;
+    for n in 0..8 {
+        let granted = device.subscribe(&format!("site/device-0001/commands/{n}/+"), QoS::AtLeastOnce).await;
+        assert_eq!(granted, SubscribeAckReason::GrantedQos1);
+    }
+    device.disconnect().await;
+    let (mut sender, _) = Device::connect(&url, clean("sender")).await;
+    sender.publish(publish("site/device-0001/commands/0/light", QoS::AtLeastOnce, "on")).await;
+
+    let all = app.broker().unwrap().status().destinations;
+    let sessions = all.iter().find(|it| it.destination.name() == "$corriere.mailbox.>").unwrap();
+    assert_eq!(sessions.stats.pending + sessions.stats.in_flight, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_packet_id_is_released() {
+    let (_app, url) = start("mqtt", "").await;
+    let (mut device, _) = Device::connect(&url, clean("device")).await;
+    device.send(pubrec(id(9))).await;
+    assert!(matches!(device.next().await, Packet::PublishRelease(it) if it.packet_id == id(9)));
 }

@@ -85,3 +85,22 @@ fn store_reports_when_it_starts_and_stops_using_its_reserve() {
     store.store.housekeep();
     assert_eq!(Vec::from_iter(events.try_iter()), [StoreEvent::Reserve { bytes: None }]);
 }
+
+#[test]
+fn sparse_segments_are_compacted_at_once_when_the_reserve_is_in_use() {
+    let store = TestStore::open(SimFileSystem::new(), limited(16 << 10, 5 * (16 << 10))).unwrap();
+    let is_short = || store.store.core.segments.reserve_in_use().is_some();
+    for stored in (1..1_000).step_by(2).take_while(|_| !is_short()) {
+        store.store.housekeep();
+        store.ok(vec![append_op(stored, 10, None, EnqueueReason::Sent)]);
+        store.ok(vec![append_op(stored + 1, 3_000, None, EnqueueReason::Sent)]);
+        store.ok(remove(stored + 1));
+    }
+    store.store.checkpoint().unwrap();
+    assert!(is_short());
+    store.store.housekeep();
+    store.store.compact();
+    store.store.step();
+    store.store.checkpoint().unwrap();
+    assert!(!is_short());
+}
