@@ -265,7 +265,7 @@ impl MessageCache {
     /// Returns the size of the backlog beyond which a subscription that may drop messages does so. It shrinks with the free
     /// memory, so that several slow consumers do not block the publishers either.
     pub(crate) fn shedding_threshold(&self) -> u64 {
-        (self.limit.saturating_sub(self.used) / 4).max(self.limit / 64)
+        (self.limit.saturating_sub(self.used) / 2).max(self.limit / 64)
     }
 
     pub(crate) fn used_by(&self, target: Target) -> u64 {

@@ -127,7 +127,7 @@ async fn ordinary_session_counts_as_one_durable_subscription_in_quotas_and_monit
 
     let all = app.broker().unwrap().status().destinations;
     let sessions = all.iter().find(|it| it.destination.name() == "$corriere.mailbox.>").unwrap();
-    assert_eq!(sessions.stats.pending + sessions.stats.in_flight, 1);
+    assert_eq!(sessions.stats.pending, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
