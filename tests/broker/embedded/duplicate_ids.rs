@@ -10,7 +10,7 @@ use corriere_store::fs::SimFileSystem;
 use crate::support::{counting_journal, orders, with_timeout};
 
 #[tokio::test]
-async fn broker_starts_before_it_has_loaded_the_duplicate_ids_and_still_detects_duplicates() {
+async fn broker_recovers_the_duplicate_ids_without_loading_messages() {
     const IDS: u64 = 1_000;
     let files = SimFileSystem::new();
     // The second run repeats the first run's ids, newest first, and then sends a message without an id.
@@ -18,7 +18,6 @@ async fn broker_starts_before_it_has_loaded_the_duplicate_ids_and_still_detects_
         let store = counting_journal(&files);
         let broker =
             Broker::start("ids", BrokerConfig::default(), Arc::clone(&store) as _, Clock::system()).unwrap();
-        // This runtime has a single thread, so no background task has run yet.
         assert_eq!(store.take_reads()[0], 0);
         let connection = ConnectionFactory::from_url("vm://ids").unwrap().create_connection().await.unwrap();
         let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
