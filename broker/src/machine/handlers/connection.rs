@@ -7,9 +7,9 @@ use corriere_core::{Destination, DiscardReason, SessionId};
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
 use crate::machine::clients::Consumer;
-use crate::machine::errors::{Expected, already_exists, not_found};
+use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
 use crate::machine::footprint;
-use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, Target};
 use crate::machine::queue::{EntryState, Failure, QueueKind};
 use crate::machine::state::Machine;
 
@@ -206,5 +206,18 @@ impl Machine {
         self.leave_mailbox(connection);
         self.advise_connection(connection, false);
         self.clients.disconnect(connection);
+    }
+
+    pub(super) fn close_slow_subscriber(&mut self, queue: QueueKey, topic: &Destination, reason: &str) {
+        let text = format!("slow subscriber closed: {reason}");
+        self.warn(topic.clone(), Some(Target::Queue(queue)), text.clone());
+        let Some(queue) = self.destinations.queue(queue) else { return };
+        for key in queue.dispatcher().consumers().collect::<Vec<_>>() {
+            let event =
+                Event::SubscriptionEnded { subscription: key.1, error: invalid_destination(topic, &text) };
+            self.context.effects().notifications.push((key.0, event));
+            self.abort_consumer(key, &Cause::failure(text.as_str()));
+        }
+        self.admission.recheck();
     }
 }

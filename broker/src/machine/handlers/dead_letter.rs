@@ -115,7 +115,7 @@ impl Machine {
         self.store_dead_letter(routed, source);
     }
 
-    pub(super) fn store_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
+    fn store_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
         let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None)
         else {
             debug_assert!(source.is_none(), "the dead letter of a stored message must be stored");

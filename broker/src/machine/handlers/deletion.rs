@@ -13,7 +13,7 @@ use corriere_store::{StoreOperation, SubscriptionName};
 use super::routing::check_physical;
 use crate::internal;
 use crate::machine::errors::{Expected, invalid_destination};
-use crate::machine::ids::{RequestId, Target};
+use crate::machine::ids::{QueueKey, RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -169,5 +169,17 @@ impl Machine {
             }
         }
         count
+    }
+
+    /// Deletes a queue and discards all of its messages, including those in flight.
+    pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
+        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
+        self.report_discards_from(key, reason, pending);
+        if !self.forget_mailbox(key) {
+            self.advise_subscription_deleted(key);
+        }
+        if let Some(backlog) = self.destinations.delete_queue(key).expected() {
+            self.free_backlog(key, backlog);
+        }
     }
 }

@@ -1,26 +1,15 @@
 //! Reports the messages that the broker drops without their being consumed or dead-lettered.
 
 use corriere_core::{Destination, DiscardReason};
-use corriere_store::{RemoveReason, SubscriptionName};
+use corriere_store::SubscriptionName;
 
 use crate::internal;
 use crate::machine::cache::RoutedMessage;
-use crate::machine::ids::{EntryKey, QueueKey, Target};
+use crate::machine::ids::{QueueKey, Target};
 use crate::machine::io::Discard;
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Deletes a message and reports it.
-    pub(super) fn discard(&mut self, at: EntryKey, reason: DiscardReason) {
-        self.report_discards_from(at.queue, reason, 1);
-        let removal = match reason {
-            DiscardReason::Expired => RemoveReason::Expired,
-            DiscardReason::Purged => RemoveReason::Purged,
-            _ => RemoveReason::Discarded,
-        };
-        self.delete(at, removal);
-    }
-
     /// Reports `count` messages of a queue. Call this before deleting the queue.
     pub(super) fn report_discards_from(&mut self, key: QueueKey, reason: DiscardReason, count: u64) {
         if let Some(queue) = self.destinations.queue(key) {

@@ -8,10 +8,11 @@
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
+use crate::machine::admission::Limit;
 use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
-use crate::machine::queue::Queue;
+use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 
@@ -49,30 +50,6 @@ impl Machine {
         if self.dispatch_ready(key) {
             self.trim(key);
         }
-    }
-
-    pub(super) fn schedule_queue(&mut self, key: QueueKey) {
-        if let Some(queue) = self.destinations.queue_mut(key) {
-            self.context.schedule_queue(queue);
-        }
-    }
-
-    /// Schedules dispatch for a consumer whose credit or pending redeliveries have changed.
-    pub(super) fn schedule_consumer(&mut self, key: ConsumerKey) {
-        if self.sync_dispatcher(key).expected() == Some(true) {
-            self.context.schedule_consumer(key);
-        }
-    }
-
-    /// Tells the queue's dispatcher whether the consumer `key` can accept messages and whether it is stalled.
-    /// Returns whether the consumer has a pending redelivery, or `None` if it no longer exists.
-    fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
-        let consumer = self.clients.consumer_mut(key)?;
-        consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
-        if consumer.can_serve_waiting() {
-            self.context.schedule_turn(key);
-        }
-        Some(consumer.first_reserved().is_some())
     }
 
     /// Schedules the next of the queues that wait for the consumer `key`. The following queue gets its turn only if
@@ -205,21 +182,6 @@ impl Machine {
         self.sync_dispatcher(key);
     }
 
-    /// Clears the stored "dispatched" bit of a message that never reached the application, so that crash
-    /// recovery does not flag the message as redelivered.
-    ///
-    /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
-    /// recovery may need the bit to restore it.
-    pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
-        if let Some(queue) = self.destinations.queue(at.queue)
-            && let Some(entry) = queue.stored_entry(at.position)
-            && entry.delivery_count() == 1
-        {
-            self.marks.set(entry.message().id(), false);
-            self.marks.hold(consumer);
-        }
-    }
-
     /// Frees the records of dispatched messages (see `dispatch_marks`) that crash recovery no longer needs,
     /// because those messages have been acknowledged.
     ///
@@ -264,6 +226,36 @@ impl Machine {
             for request in requests {
                 self.confirm(request, Ok(Confirmation::Done));
             }
+        }
+    }
+
+    /// Drops messages from a queue that exceeds its length limit, if the queue's policy allows dropping. This
+    /// runs after dispatch, so that a burst of messages fills the consumers' prefetch buffers before any
+    /// message is dropped.
+    fn trim(&mut self, key: QueueKey) {
+        while self.destinations.has_policies()
+            && let Some(queue) = self.destinations.queue(key)
+            && let Some(overflow) = queue.overflow()
+        {
+            let reason = |machine: &Self| match overflow {
+                Overflow::Length(limit) => machine.describe_limit(Limit::DestinationLength(limit)),
+                Overflow::Pending(limit) => {
+                    format!("the policy's `pending_limit` is exceeded ({limit} messages)")
+                }
+            };
+            if matches!(overflow, Overflow::Pending(_)) && queue.policy().limits.disconnect_slow_subscribers {
+                let topic = queue.destination().clone();
+                return self.close_slow_subscriber(key, &topic, &reason(self));
+            }
+            let Some(position) = queue.backlog().first_ready() else { return };
+            if self.destinations.is_being_replaced(key) {
+                return;
+            }
+            if queue.backlog().get(position).is_none() {
+                // The queue is trimmed again when the page has been scanned.
+                return self.scan_page(key.at(position), None);
+            }
+            self.evict(key.at(position), reason);
         }
     }
 }

@@ -6,14 +6,10 @@
 
 use std::time::Duration;
 
-use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Timestamp, TransactionId};
-use corriere_store::producers::send_id;
 
-use crate::machine::accounts::Ticket;
-use crate::machine::admission::{Claim, DuplicateKey, Persistence, RecoveredId, SendRequest};
-use crate::machine::continuation::OnStored;
-use crate::machine::ids::{NO_CONNECTION, transaction_key};
+use crate::machine::admission::{Claim, DuplicateKey, Persistence, RecoveredId};
+use crate::machine::ids::NO_CONNECTION;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
@@ -23,28 +19,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_IDS: usize = 256;
 
 impl Machine {
-    /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
-    /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
-    pub(super) fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else { return false };
-        let own =
-            send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
-        match self.duplicate_ids.claim_of(&key) {
-            None if !self.is_recent_duplicate_id(&key) => return false,
-            Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
-            // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
-            Some(claim) if Some(claim) != own.as_ref() => {
-                let message_id =
-                    send.message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
-                self.reject_send(request, send, &ProviderError::InDoubt { message_id });
-                return true;
-            }
-            _ => self.confirm(request.id, Ok(Confirmation::Done)),
-        }
-        self.count_duplicate_id(&key);
-        true
-    }
-
     pub(super) fn is_recent_duplicate_id(&self, key: &DuplicateKey) -> bool {
         let window = self.destinations.config().duplicate_id_window;
         self.duplicate_ids.accepted_at(key).is_some_and(|time| self.context.now().since(time) < window)
@@ -56,29 +30,6 @@ impl Machine {
             && let Some(count) = self.destinations.duplicate_count(target)
         {
             *count += 1;
-        }
-    }
-
-    /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
-    /// that later sends with the same id are detected.
-    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else {
-            return self.accept_send(request, send, ticket);
-        };
-        let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
-        let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
-        self.accept_send(request, send, ticket);
-        match (transaction, self.writes.append_since(mark), message_id) {
-            (Some(transaction), batch, _) => {
-                let persistence = if batch.is_some() { Persistence::OnSuccess } else { Persistence::Never };
-                self.duplicate_ids.claim(key, Claim::Transaction(transaction), persistence);
-            }
-            (None, Some((operations, waiters)), Some(id)) => {
-                operations.push(self.duplicate_ids.next_record(&key, self.context.wall(), None));
-                waiters.continuations.push(OnStored::DuplicateId(key.clone()));
-                self.duplicate_ids.claim(key, Claim::Write(id), Persistence::OnSuccess);
-            }
-            _ => self.remember_duplicate_id(key, now, false),
         }
     }
 

@@ -5,15 +5,17 @@ use std::sync::Arc;
 use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 
+use super::limits::usable_part;
+use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Origin, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::TransactionKey;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
+use crate::policy::FullPolicy;
 
 /// How many of the destinations with the highest memory usage are listed in a memory-limit error.
 const REPORTED_DESTINATIONS: usize = 3;
@@ -179,7 +181,7 @@ impl Machine {
         None
     }
 
-    pub(super) fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
+    fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
         let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
             self.accept_original(blocked.request, blocked.send, ticket);
@@ -187,26 +189,6 @@ impl Machine {
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);
         }
-    }
-
-    /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
-    /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
-    fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
-        self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
-        let key = blocked.transaction()?;
-        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
-    }
-
-    /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's
-    /// transaction, if any. Does not mark that transaction rollback-only.
-    pub(super) fn cancel_blocked_send(
-        &mut self,
-        number: u64,
-        error: ProviderError,
-    ) -> Option<TransactionKey> {
-        let blocked = self.admission.remove(number)?;
-        self.confirm(blocked.request.id, Err(error));
-        self.unblock(&blocked)
     }
 
     /// Fails a blocked send, either because the send timed out or because its destination is configured to
@@ -327,5 +309,103 @@ impl Machine {
         if !self.writes.has_appends_in_flight() && self.admission.try_resume() {
             self.context.effects().resume_appends = true;
         }
+    }
+
+    /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on the policy,
+    /// the broker rejects the send, drops a queued message or emits a warning.
+    ///
+    /// Returns `true` if the caller should try again to admit the blocked sends.
+    pub(super) fn apply_full_policies(&mut self) -> bool {
+        while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
+            // While a review is interrupted, its findings outlive the sends that are cancelled.
+            let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
+            // Sends that return from the store's wait queue can be older, and must not be overtaken.
+            if self.admission.follows_waiter(&blocked.request) {
+                self.admission.recheck();
+                continue;
+            }
+            let whole = blocked.demand.clone();
+            let demand = self.deciding_demand(&whole);
+            let policy = self.due_policy(&demand, limit);
+            // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
+            // Nor to the claim of a send that now fits, and that the next review admits.
+            let claim = self.admission.shortage().claim_before(number);
+            let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
+            if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
+                && (self.tasks.contains(Task::Admit) || self.tasks.contains(Task::UnblockFromStore))
+                && self.admit(&whole, is_memory_claimed).err() != Some(limit)
+            {
+                self.admission.recheck();
+                continue;
+            }
+            match policy {
+                None => {}
+                Some(FullPolicy::Fail) => {
+                    self.warn_full(&demand.destination, limit, "rejecting sends");
+                    // A listener would retry a full destination forever, although this transaction can never fit.
+                    match self.oversized_transaction(number, &demand, limit, FullPolicy::Fail) {
+                        Some(error) => self.reject_blocked_send(number, &error),
+                        None => self.fail_blocked_send(number),
+                    }
+                    return true;
+                }
+                Some(policy) => {
+                    if policy == FullPolicy::DropOldest
+                        && let Some(ticket) = self.evict_for(&whole, limit)
+                    {
+                        if let Some(blocked) = self.admission.remove(number) {
+                            self.accept_blocked(blocked, ticket);
+                        }
+                        return true;
+                    }
+                    if let Some(error) = self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
+                    {
+                        self.warn_full(&demand.destination, limit, "rejecting a transaction");
+                        self.reject_blocked_send(number, &error);
+                        return true;
+                    }
+                    self.warn_full(&demand.destination, limit, "producer blocked");
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then pointless,
+    /// because the transaction releases nothing before its commit, which waits for the send.
+    fn oversized_transaction(
+        &self,
+        number: u64,
+        demand: &Demand,
+        limit: Limit,
+        policy: FullPolicy,
+    ) -> Option<ProviderError> {
+        let (blocked, _) = self.admission.memory_waiters().get(number)?;
+        let key = blocked.transaction()?;
+        let sends = self.transactions.get(&key)?.sends();
+        let target = self.destinations.find(&demand.destination);
+        let allowed = |limit| usable_part(limit, demand, policy);
+        // Topic messages can leave memory once a later step has chosen their subscribers.
+        let is_binding = self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
+        let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
+        let is_filled = match limit {
+            Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
+            Limit::StoreShare(_) | Limit::StoreFull => false,
+            _ if can_free_memory => false,
+            Limit::DestinationMemory(limit) => sends.holds_bytes_for(target?, allowed(limit)),
+            Limit::BrokerMemory => {
+                sends.bytes() > 0 && sends.bytes() + demand.size > self.cache.shared_limit()
+            }
+        };
+        if !is_filled {
+            return None;
+        }
+        let (to, reached) = (public_name(&demand.destination), self.describe_limit(limit));
+        let mut reason =
+            format!("its sends to {to} do not fit: {reached}; commit more often or raise the limit");
+        if self.pager.spills().is_none() && !matches!(limit, Limit::DestinationLength(_)) {
+            reason.push_str(", or set `broker.data_directory`");
+        }
+        Some(rolled_back(&key, &reason.as_str().into()))
     }
 }

@@ -4,23 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_core::advisory::{Advisory, AdvisoryTopic, is_advisory_topic};
+use corriere_core::advisory::is_advisory_topic;
 use corriere_core::provider::{
     Ack, AckKind, Confirmation, Credit, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
     SubscriptionKind,
 };
-use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId, Timestamp};
+use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};
 use corriere_store::SubscriptionName;
 use corriere_store::codec::fields::DecodeError;
 
-use super::step::Reply;
+use super::reply::Reply;
+use super::will::milliseconds;
 use crate::internal;
-use crate::machine::advisories::{Endpoint, EndpointKey, Notice};
+use crate::machine::advisories::{Endpoint, EndpointKey};
 use crate::machine::budget::CLOSE_COST;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::Replay;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
-use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId};
+use crate::machine::ids::{ConnectionKey, QueueKey, RequestId};
 use crate::machine::mailboxes::{self, Attachment, Filter, FilterKey, GROUP_MARKER, Mailbox, MailboxWrite};
 use crate::machine::queue::{Queue, Shedding};
 use crate::machine::records::{MailboxPart, RecordKey};
@@ -164,23 +165,6 @@ impl Machine {
         Ok(None)
     }
 
-    fn store_lifetime(&mut self, number: u64) {
-        if let Some(mailbox) = self.mailboxes.get(number).expected() {
-            let lifetime = mailbox.lifetime(self.context.moment());
-            self.writes.record(RecordKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
-        }
-    }
-
-    fn set_shedding(&mut self, queue: QueueKey, shedding: Shedding) {
-        if let Some(queue) = self.destinations.queue_mut(queue).expected() {
-            queue.set_shedding(shedding);
-        }
-    }
-
-    fn queue_of_consumer(&self, key: ConsumerKey) -> Option<QueueKey> {
-        self.clients.consumer(key)?.queues().next()
-    }
-
     fn attached(&self, connection: ConnectionKey) -> Result<(Attachment, &Mailbox), ProviderError> {
         let missing = || not_found("mailbox", "of the client");
         let attachment = self.mailboxes.attachment(connection).ok_or_else(missing)?;
@@ -294,38 +278,6 @@ impl Machine {
         Ok(())
     }
 
-    /// Undoes the effects of a filter that has been removed from the mailbox with the given `topic` and `queue`.
-    fn release_filter(
-        &mut self,
-        filter: &Filter,
-        topic: &Destination,
-        queue: QueueKey,
-        connection: Option<ConnectionKey>,
-    ) {
-        if let Some(shared) = &filter.shared {
-            if self.mailboxes.leave_group(shared)
-                && let Some(group) =
-                    self.durables.get(self.durables.stored_name(&SubscriptionName::shared(shared)))
-            {
-                self.timers
-                    .insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(group.queue)));
-            }
-            return;
-        }
-        self.destinations.unbind_mailbox(&filter.settings.topic, topic);
-        if let Some(connection) = connection {
-            self.advisories.close(EndpointKey::Consumer((connection, filter.consumer_id())));
-        }
-        if let Some(stored) = self.destinations.queue(queue).and_then(Queue::durable_name)
-            && let Some(name) = filter.durable_name()
-        {
-            let client_id = Arc::clone(&self.durables.public_name(stored).client_id);
-            let advisory = Advisory::SubscriptionDeleted { client_id, name };
-            self.advisories
-                .publish(|| Notice::new(AdvisoryTopic::Consumer, &filter.settings.topic, advisory));
-        }
-    }
-
     fn put_state(
         &mut self,
         connection: ConnectionKey,
@@ -383,44 +335,6 @@ impl Machine {
         Ok(())
     }
 
-    /// Lets the durable subscription of a mailbox or group collect non-persistent messages only while it has a
-    /// consumer. Call this after the consumer `key` has opened or closed.
-    pub(super) fn update_offline(&mut self, key: ConsumerKey) {
-        if self.mailboxes.attachment(key.0).is_some()
-            && let Some(queue) = self.queue_of_consumer(key)
-            && let Some(name) = self.destinations.queue(queue).and_then(Queue::durable_name)
-            && let Some(durable) = self.durables.get(name)
-        {
-            self.destinations.set_durable_offline(queue, durable.consumers.is_empty());
-            self.set_shedding(queue, Shedding::NonPersistent);
-        }
-    }
-
-    /// Starts the expiry of the mailbox and the delay of the will of a connection whose consumers have been closed.
-    pub(super) fn leave_mailbox(&mut self, connection: ConnectionKey) {
-        let Some(Attachment { mailbox: number, will, .. }) = self.mailboxes.detach(connection) else {
-            return;
-        };
-        if let Some(mailbox) = self.mailboxes.get_mut(number) {
-            (mailbox.connection, mailbox.offline_since) = (None, Some(self.context.now()));
-            for filter in mailbox.filters().filter(|filter| filter.shared.is_none()) {
-                self.advisories.close(EndpointKey::Consumer((connection, filter.consumer_id())));
-                if !filter.settings.collects_offline {
-                    self.destinations.unbind_mailbox(&filter.settings.topic, &mailbox.topic);
-                }
-            }
-            if mailbox.is_durable
-                && let Some(due) = mailbox.expires_at()
-            {
-                self.timers.insert(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
-                self.store_lifetime(number);
-            }
-        }
-        if let Some(will) = will {
-            self.start_will_delay(will);
-        }
-    }
-
     /// Deletes the subscription of an expired mailbox, or of a group without members. `timer` tries again later.
     fn delete_unused(&mut self, queue: QueueKey, timer: MailboxTimer) {
         self.context.budget().charge(CLOSE_COST);
@@ -429,35 +343,6 @@ impl Machine {
         if !self.mailboxes.has_members(&name.name) && self.unsubscribe(&name).is_err() {
             self.timers.insert(self.context.now().saturating_add(RETRY_DELAY), Timer::Mailbox(timer));
         }
-    }
-
-    /// Deletes the filters and the records of the mailbox that has the queue `key`, which is about to be deleted.
-    /// Returns `false` if the queue is not that of a mailbox.
-    pub(super) fn forget_mailbox(&mut self, key: QueueKey) -> bool {
-        let topic = self.destinations.queue(key).map(Queue::destination);
-        let Some(number) = topic.and_then(mailboxes::number_of) else { return false };
-        let Some(mailbox) = self.mailboxes.remove(number) else { return true };
-        for filter in mailbox.filters() {
-            self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
-            if self.replays.cancel((key, filter.id)) {
-                self.writes.record_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
-            }
-        }
-        if let Some(due) = mailbox.expires_at() {
-            self.timers.remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
-        }
-        if let Some(will) = mailbox.will
-            && self.is_will_delayed(will)
-        {
-            self.set_will_due(will, self.context.now());
-        }
-        if mailbox.is_durable {
-            // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
-            for part in mailbox.parts() {
-                self.writes.record_last(RecordKey::Mailbox(number, part).delete());
-            }
-        }
-        true
     }
 
     /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without records has
@@ -530,10 +415,6 @@ impl Machine {
             self.start_will_delay(will);
         }
     }
-}
-
-pub(super) fn milliseconds(duration: Duration) -> u64 {
-    Timestamp(0).saturating_add(duration).0
 }
 
 fn check_filter_topic(topic: &Destination) -> Result<(), ProviderError> {

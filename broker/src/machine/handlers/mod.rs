@@ -1,48 +1,67 @@
-//! The input handlers of `Machine`. Handlers implement the operations that span several components of the
-//! state machine.
+//! The input handlers of `Machine`, which implement the operations that span several of its components.
+//! `docs/architecture.md` follows a send through them.
 //!
-//! The `step` module routes each input to a handler. A message passes through the other modules in this
-//! order:
-//!
-//! 1. `flow_control` delays the message if the broker has no space for it.
-//! 2. `routing` finds the message's recipients, and `send` and `publish` enqueue the message.
-//! 3. `dispatch` passes the message to a consumer.
-//! 4. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
+//! The handlers form layers. Each may call only its own and lower layers, which `cargo xtask lint cycles` checks from the
+//! comments below. To cause work in a higher layer, use the work list, a `Task`, a `Timer` or an `OnStored`.
 
-mod access;
-mod ack;
-mod admin;
+// Layer 1: replies, reports, charges, routes and memory. Nothing here adds a message to a queue or removes one.
 mod advisory;
-mod browse;
 mod complexity;
-mod connection;
-mod dead_letter;
-mod deletion;
 mod discard;
-mod dispatch;
 mod duplicate_id;
-mod flow_control;
-mod last_value;
-mod limits;
-mod mailbox;
-mod pages;
 mod paging;
-mod publish;
 mod queue_state;
 mod quota;
-mod recovery;
-mod rename;
-mod replay;
-mod requeue;
+mod reply;
 mod retain;
 mod routing;
-mod schedule;
-mod send;
-mod send_hooks;
 mod spill;
-mod status;
-mod step;
+mod warning;
+mod work_list;
+
+// Layer 2: a message's life in its queue.
+mod browse;
+mod dead_letter;
+mod enqueue;
+mod job_pages;
+mod last_value;
+mod page_in;
+mod pages;
+mod publish;
+mod requeue;
+
+// Layer 3: admission.
+mod eviction;
+mod limits;
+
+// Layer 4: the messages that the broker sends itself, and the hooks by which higher layers reach those features.
+mod mailbox_hooks;
+mod replay;
+mod schedule;
+mod send_hooks;
+mod will;
+
+// Layer 5: consumers, transactions and destinations.
+mod ack;
+mod connection;
+mod deletion;
+mod rename;
 mod subscribe;
 mod temporary;
 mod transaction;
-mod will;
+
+// Layer 6: clients' sends.
+mod flow_control;
+mod send;
+
+// Layer 7: dispatch, and the requests that combine the layers below.
+mod access;
+mod admin;
+mod announce;
+mod dispatch;
+mod mailbox;
+mod recovery;
+mod status;
+
+// Layer 8: the entry point.
+mod step;

@@ -1,12 +1,13 @@
 //! Charges what a remote client creates to its quota account. In-process clients have no account.
 //!
 //! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
-//! [`weight`].
+//! [`weight`]. Messages owe a [`Ticket`] instead, and only while memory or the store is short.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
-use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
+use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
 use corriere_store::SubscriptionName;
@@ -14,9 +15,11 @@ use corriere_store::SubscriptionName;
 use crate::config::BrokerConfig;
 use crate::forwarding::ForwardRule;
 use crate::internal;
+use crate::machine::accounts::Ticket;
+use crate::machine::cache::{ENTRY_BYTES, RoutedMessage};
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::footprint::{self, MATCH_BYTES, weight};
-use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, Location, QueueKey, Target};
 use crate::machine::queue::Queue;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
@@ -92,7 +95,11 @@ impl Machine {
     }
 
     /// Returns those of the wildcard `consumers` of a new destination for which its `creator` pays.
-    fn sponsored(&self, creator: &Account, mut consumers: BTreeSet<ConsumerKey>) -> BTreeSet<ConsumerKey> {
+    pub(super) fn sponsored(
+        &self,
+        creator: &Account,
+        mut consumers: BTreeSet<ConsumerKey>,
+    ) -> BTreeSet<ConsumerKey> {
         let mut counts = LookupMap::new();
         consumers.retain(|key| match self.clients.account(key.0) {
             Some(owner) if owner != creator => {
@@ -202,29 +209,11 @@ impl Machine {
         Ok(Some((charge, bytes)))
     }
 
-    /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
-    pub(super) fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
-        let consumers = self.destinations.bound_consumers(name);
-        let sponsored = match self.destinations.queue(queue).and_then(|it| it.usage().charge()) {
-            Some(charge) => self.sponsored(charge.account(), consumers.clone()),
-            None => BTreeSet::new(),
-        };
-        for key in consumers {
-            if !sponsored.contains(&key)
-                && let Err(error) = self.try_charge_match(key, queue)
-            {
-                // A consumer that stayed open without the new queue would miss messages unnoticed.
-                let cause = Cause::failure(error.to_string());
-                let event = Event::SubscriptionEnded { subscription: key.1, error };
-                self.context.effects().notifications.push((key.0, event));
-                self.abort_consumer(key, &cause);
-            } else {
-                self.attach(key, queue);
-            }
-        }
-    }
-
-    fn try_charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> Result<(), ProviderError> {
+    pub(super) fn try_charge_match(
+        &mut self,
+        key: ConsumerKey,
+        queue: QueueKey,
+    ) -> Result<(), ProviderError> {
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
         let Some(queue) = self.destinations.queue(queue).expected() else { return Ok(()) };
         if consumer.receives_from(queue.key()) {
@@ -305,6 +294,40 @@ impl Machine {
         let amount = weight(footprint::of_durable(name, topic, self.destinations.durable_selector(key)));
         let charge = account.charge_unchecked(Resource::DurableSubscriptions, amount);
         self.destinations.set_charge(Target::Queue(key), charge);
+    }
+
+    /// Returns what the queued message `at` owes, for the message that replaces it.
+    pub(super) fn ticket_of(&self, at: EntryKey) -> Ticket {
+        Ticket {
+            memory: self.destinations.entry(at).and_then(|it| self.cache.debit_of(it.message())).cloned(),
+            store: self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)).cloned(),
+            store_payer: None,
+        }
+    }
+
+    /// Attaches what an admitted message owes to the message.
+    pub(super) fn charge(&mut self, ticket: Ticket, routed: &mut RoutedMessage) {
+        if let Some(debit) = ticket.memory {
+            for part in std::iter::once(&*routed).chain(&routed.forwards) {
+                self.cache.keep_debit(&part.message, &debit);
+            }
+        }
+        if let Some(debit) = ticket.store {
+            routed.set_store_charge(Some(&debit));
+        }
+        if let Some(user) = ticket.store_payer {
+            self.charge_store_share(&user, routed);
+        }
+    }
+
+    /// Charges the stored copies of a message to the share of `user`.
+    pub(super) fn charge_store_share(&self, user: &Arc<str>, routed: &mut RoutedMessage) {
+        let parts = std::iter::once(&*routed).chain(&routed.forwards);
+        let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
+        if copies > 0 {
+            let bytes = routed.message.size() + ENTRY_BYTES * copies;
+            routed.set_store_charge(Some(&self.store_account.debit(user, bytes)));
+        }
     }
 }
 

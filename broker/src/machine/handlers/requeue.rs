@@ -1,4 +1,4 @@
-//! Handlers that requeue messages, remove messages and delete queues.
+//! Handlers that requeue and remove messages.
 
 use std::sync::Arc;
 
@@ -179,24 +179,38 @@ impl Machine {
         })
     }
 
-    /// Deletes a queue and discards all of its messages, including those in flight.
-    pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
-        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
-        self.report_discards_from(key, reason, pending);
-        if !self.forget_mailbox(key) {
-            self.advise_subscription_deleted(key);
-        }
-        if let Some(backlog) = self.destinations.delete_queue(key).expected() {
-            self.free_backlog(key, backlog);
-        }
-    }
-
     /// Frees the entries that a discarded backlog has in memory. Its paged-out part costs nothing.
     pub(super) fn free_backlog(&mut self, key: QueueKey, mut backlog: Backlog) {
         backlog.pages().cancel_timer(key, &mut self.timers);
         while let Some((position, entry)) = backlog.pop() {
             entry.cancel_timers(key.at(position), &mut self.timers, self.context.now());
             entry.release(&mut self.cache);
+        }
+    }
+
+    /// Deletes a message and reports it.
+    pub(super) fn discard(&mut self, at: EntryKey, reason: DiscardReason) {
+        self.report_discards_from(at.queue, reason, 1);
+        let removal = match reason {
+            DiscardReason::Expired => RemoveReason::Expired,
+            DiscardReason::Purged => RemoveReason::Purged,
+            _ => RemoveReason::Discarded,
+        };
+        self.delete(at, removal);
+    }
+
+    /// Clears the stored "dispatched" bit of a message that never reached the application, so that crash
+    /// recovery does not flag the message as redelivered.
+    ///
+    /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
+    /// recovery may need the bit to restore it.
+    pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
+        if let Some(queue) = self.destinations.queue(at.queue)
+            && let Some(entry) = queue.stored_entry(at.position)
+            && entry.delivery_count() == 1
+        {
+            self.marks.set(entry.message().id(), false);
+            self.marks.hold(consumer);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Fans out sends to their recipients, and attaches wildcard consumers to new queues.
+//! Fans out sends to their recipients.
 //!
 //! All recipients of a send share one store operation, so a crash keeps the message for all of them or none.
 
@@ -7,15 +7,13 @@ use std::sync::Arc;
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Message, Value};
-use corriere_store::StoreError;
+use corriere_store::producers::sender;
 
-use crate::machine::budget::COPY_COST;
-use crate::machine::cache::RoutedMessage;
-use crate::machine::continuation::OnStored;
+use crate::machine::budget::{COPY_COST, MESSAGE_COST};
+use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, Target};
-use crate::machine::records::QueueSetting;
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -33,12 +31,7 @@ impl Machine {
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
     /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
     /// that has a matching durable subscription.
-    pub(super) fn stores_copy(
-        &self,
-        sender: ConnectionKey,
-        recipient: &Destination,
-        message: &Message,
-    ) -> bool {
+    fn stores_copy(&self, sender: ConnectionKey, recipient: &Destination, message: &Message) -> bool {
         if !message.headers().is_persistent() || recipient.is_temporary() {
             return false;
         }
@@ -116,30 +109,57 @@ impl Machine {
         targets
     }
 
-    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
-    /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
-    ///
-    /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
-    /// must also survive a restart, so it has a setting.
-    pub(super) fn bind_new_queues(&mut self) -> bool {
-        let mut is_storing = false;
-        while let Some(key) = self.destinations.pop_new_queue() {
-            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
-            self.attach_wildcard_consumers(key, &queue);
-            if self.destinations.config().virtual_topic(&queue).is_some() {
-                let selection = self.destinations.stored_selection(&queue).unwrap_or_default();
-                self.put_queue_setting(key, QueueSetting::Virtual, &selection);
-                self.writes.on_complete(OnStored::VirtualQueue(queue));
-                is_storing = true;
-            }
+    /// Returns whether a message from `sender` would be written to the store.
+    pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
+        let headers = message.headers();
+        let Some(to) = &headers.destination else { return false };
+        if self.has_record(sender, message) {
+            return true;
         }
-        is_storing
+        if !headers.is_persistent() || to.is_temporary() {
+            return false;
+        }
+        if !to.is_topic() && !self.destinations.has_forward_rules() {
+            return true;
+        }
+        self.destinations.recipients_of(to, Some(message)).any(|to| self.stores_copy(sender, &to, message))
     }
 
-    pub(super) fn on_virtual_queue_stored(&mut self, queue: Destination, outcome: &Result<(), StoreError>) {
-        if let Err(error) = outcome {
-            let text = format!("the queue will not survive a restart until it has stored a message: {error}");
-            self.warn(queue, None, text);
+    /// Determines the recipients of a message and adds the message to the cache. Each matching durable
+    /// subscription gets its own `MessageRef`.
+    pub(super) fn route(
+        &mut self,
+        message: Arc<Message>,
+        target: Target,
+        sender: ConnectionKey,
+    ) -> RoutedMessage {
+        let message = self.cache.insert(message, target);
+        let mut routed = self.routed_to(target, message);
+        self.add_durable_copies(&mut routed, sender);
+        routed
+    }
+
+    pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
+        let _usage = self.destinations.add_incoming(target);
+        RoutedMessage {
+            target,
+            message,
+            copies: Vec::new(),
+            forwards: Vec::new(),
+            charge: None,
+            store_charge: None,
+            _usage,
+        }
+    }
+
+    fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
+        if let Target::Topic(topic) = routed.target
+            && let Some(body) = routed.message.body().expected()
+        {
+            let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
+            routed.copies.extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
+            let cost = self.destinations.durable_cost(topic, body.header_size());
+            self.context.budget().charge(cost + MESSAGE_COST * routed.copies.len() as u64);
         }
     }
 }
@@ -161,4 +181,11 @@ pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<
         return Ok(());
     }
     Err(invalid_destination(destination, format!("a wildcard or composite destination cannot be {action}")))
+}
+
+pub(super) fn no_destination() -> ProviderError {
+    ProviderError::InvalidDestination {
+        destination: "the message's destination".to_owned(),
+        reason: "header `destination` is not set".to_owned(),
+    }
 }

@@ -15,8 +15,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
 use corriere_store::{
-    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
-    StoredId,
+    DeliveryState, EnqueueReason, Recipient, RemoveReason, ScanRange, StoreOperation, StoredId,
 };
 
 use crate::internal;
@@ -26,12 +25,13 @@ use crate::machine::budget::{COPY_COST, CRON_COST, MAX_ATOMIC_COST};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
-use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
+use crate::machine::queue::{EntryState, JobIds, Queue};
 use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
+use crate::schedule_guard::ScheduleGuard;
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
@@ -40,11 +40,6 @@ const FULL_POLL_MILLIS: u64 = 50;
 /// The delay before retrying a scheduled delivery whose store write failed, or that exceeds its owner's share of the
 /// store.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
-/// each job could need a separate store read if the jobs were not sent in order of delivery time.
-const LOOKAHEAD: Duration = Duration::from_secs(60);
-/// The minimum number of overdue jobs that one read of an index page puts into memory.
-const MIN_JOBS_PER_SCAN: usize = 16;
 
 impl Machine {
     /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
@@ -97,39 +92,6 @@ impl Machine {
         Some(ids.candidates(key).filter_map(describe).collect())
     }
 
-    /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
-    pub(super) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
-        if let Some(ids) = self.destinations.queue_mut(page.queue).and_then(Queue::job_ids_mut)
-            && ids.mark_read(page.position)
-        {
-            for (sequence, job) in jobs {
-                ids.insert(job.group.unwrap_or(0), page.position.with_sequence(*sequence));
-            }
-        }
-    }
-
-    /// Removes the jobs that should stay unloaded from `jobs`, the contents of a page, and returns them.
-    ///
-    /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again when they have
-    /// been delivered. This merges any number of pages in order of delivery time, in bounded memory.
-    pub(super) fn split_off_distant_jobs(
-        &self,
-        key: QueueKey,
-        jobs: &mut Vec<(u64, RecoveredMessage)>,
-    ) -> Vec<(u64, RecoveredMessage)> {
-        let (Some(horizon), Some(backlog)) = (self.job_horizon(key), self.destinations.backlog(key)) else {
-            return Vec::new();
-        };
-        let mut distant: Vec<_> = jobs.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect();
-        let limit = self.resident_job_limit() as usize;
-        let share = (limit / backlog.pages().keys().len().max(1)).max(MIN_JOBS_PER_SCAN);
-        if backlog.due_jobs().len() > limit / 8 && jobs.len() > share {
-            jobs.select_nth_unstable_by_key(share, |(sequence, job)| (job.expiration, *sequence));
-            distant.extend(jobs.drain(share..));
-        }
-        distant
-    }
-
     /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
     /// a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
@@ -164,42 +126,6 @@ impl Machine {
             Arc::make_mut(message).properties_mut_unchecked().remove(ORIGINAL_JOB_ID);
         }
         Ok(())
-    }
-
-    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
-    /// `waiting`. Returns `false` if the entry is not a job.
-    pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
-        let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
-        let Some(queue) = queue else { return false };
-        if let Some(entry) = queue.backlog().get(at.position).filter(|entry| entry.state() == waiting) {
-            let (due, firings) = (entry.job_time(), entry.firings());
-            queue.backlog_mut().update_job(at.position, EntryState::Due, due, firings);
-            self.pager.mark_idle(at);
-            self.context.schedule_queue(queue);
-        }
-        true
-    }
-
-    /// Returns the time up to which scheduled messages count as due soon: the current time plus `LOOKAHEAD`.
-    /// Returns `None` unless the queue is an internal queue of scheduled messages.
-    fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
-        let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
-        is_job_queue.then(|| self.context.wall().saturating_add(LOOKAHEAD))
-    }
-
-    /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
-    pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
-        let Some(horizon) = self.job_horizon(at.queue) else { return false };
-        self.destinations.backlog(at.queue).is_some_and(|backlog| {
-            backlog.len() - backlog.pages().count() < self.resident_job_limit()
-                && backlog.get(at.position).is_some_and(|entry| entry.job_time() <= horizon)
-        })
-    }
-
-    /// Returns how many of a queue's scheduled messages may be in memory before the broker stops loading more
-    /// from the store.
-    fn resident_job_limit(&self) -> u64 {
-        (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
     }
 
     /// Delivers a job queue's due messages in order of delivery time. Runs again whenever a store read or
@@ -366,6 +292,40 @@ impl Machine {
             backlog.update_job(at.position, EntryState::Delayed, until, firings);
             self.timers.insert(until, Timer::Job(at));
             self.pager.mark_idle(at);
+        }
+    }
+
+    /// Returns the user whose permission the messages that `connection` schedules will need.
+    pub(super) fn schedule_owner(&self, connection: ConnectionKey) -> Option<&str> {
+        self.destinations.config().schedule_guard.as_ref()?;
+        Some(self.clients.peer(connection)?.verified_user.as_deref().unwrap_or(ScheduleGuard::ANONYMOUS))
+    }
+
+    /// Sets a due job aside if its owner may not send to `target`. Returns whether it has done so.
+    fn suspend_if_denied(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
+        let Some(guard) = &self.destinations.config().schedule_guard else { return false };
+        let Some(owner) = job::owner(job).filter(|owner| !guard.permits(owner, target)) else { return false };
+        let Some(backlog) = self.destinations.backlog_mut(at.queue).expected() else { return false };
+        // The job has no timer, so only `review_suspended_jobs` can wake it.
+        backlog.set_state(at.position, EntryState::Delayed);
+        self.pager.mark_idle(at);
+        self.scheduler.suspended().insert(at, owner.into());
+        true
+    }
+
+    /// Resumes those of the next suspended jobs whose owner is permitted again.
+    pub(super) fn review_suspended_jobs(&mut self) {
+        let Some(guard) = self.destinations.config().schedule_guard.clone() else { return };
+        while let Some((at, owner)) = self.scheduler.suspended().next_to_review() {
+            let target = self.destinations.queue(at.queue).and_then(|it| it.policy().job_target.as_ref());
+            if target.is_none_or(|target| guard.permits(&owner, target)) {
+                self.scheduler.suspended().remove(at);
+                self.wake_job(at, EntryState::Delayed);
+            }
+            self.context.budget().charge(COPY_COST);
+            if self.context.budget().is_spent() {
+                return self.tasks.push(Task::ReviewSuspendedJobs);
+            }
         }
     }
 }

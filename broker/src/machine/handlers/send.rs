@@ -1,9 +1,9 @@
-//! Validates, routes and enqueues sent messages.
+//! Validates, deduplicates and stores sent messages.
 //!
 //! Non-persistent messages are enqueued immediately. Persistent messages are enqueued once they are stored.
 //! Transacted messages are enqueued on commit.
 //!
-//! A non-transacted send normally passes through `send`, `accept_original` (in `duplicate_id`), `accept_send`,
+//! A non-transacted send normally passes through `send`, `admit_send`, `accept_original`, `accept_send`,
 //! `on_send_stored` if the message is stored, `enqueue_routed` and `enqueue`.
 //!
 //! A topic message is matched against durable subscriptions when it is sent, and against non-durable
@@ -14,20 +14,18 @@ use std::sync::Arc;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{DiscardReason, Message, MessageId};
 use corriere_store::producers::{qualify, send_id, sender};
-use corriere_store::{EnqueueReason, RemoveReason, StoreError};
+use corriere_store::{EnqueueReason, StoreError};
 
-use super::routing::check_sendable;
+use super::routing::{check_sendable, no_destination};
 use super::transaction::rolled_back;
 use crate::internal;
-use crate::machine::accounts::{Debit, Ticket};
-use crate::machine::admission::{DuplicateKey, Original, SendRequest};
-use crate::machine::budget::MESSAGE_COST;
-use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
+use crate::machine::accounts::Ticket;
+use crate::machine::admission::{Claim, DuplicateKey, Original, Persistence, SendRequest};
+use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
 
 impl Machine {
     pub(super) fn send(
@@ -87,22 +85,6 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns whether a message from `sender` would be written to the store.
-    pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
-        let headers = message.headers();
-        let Some(to) = &headers.destination else { return false };
-        if self.has_record(sender, message) {
-            return true;
-        }
-        if !headers.is_persistent() || to.is_temporary() {
-            return false;
-        }
-        if !to.is_topic() && !self.destinations.has_forward_rules() {
-            return true;
-        }
-        self.destinations.recipients_of(to, Some(message)).any(|to| self.stores_copy(sender, &to, message))
-    }
-
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
     /// messages that need to be stored are checked for duplicates.
     pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
@@ -159,7 +141,7 @@ impl Machine {
 
     /// Routes a message that has passed flow control. A transacted message is added to its transaction. A
     /// non-transacted message is persisted if necessary and then enqueued.
-    pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
+    fn accept_send(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
         let (message, used_before) = (send.message, self.cache.used());
         let routed = self.route_admitted(request.connection, &message).expected();
         let id = message.headers().message_id.as_ref().expected();
@@ -238,44 +220,6 @@ impl Machine {
         named.max(own) as u64
     }
 
-    /// Determines the recipients of a message and adds the message to the cache. Each matching durable
-    /// subscription gets its own `MessageRef`.
-    pub(super) fn route(
-        &mut self,
-        message: Arc<Message>,
-        target: Target,
-        sender: ConnectionKey,
-    ) -> RoutedMessage {
-        let message = self.cache.insert(message, target);
-        let mut routed = self.routed_to(target, message);
-        self.add_durable_copies(&mut routed, sender);
-        routed
-    }
-
-    pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
-        let _usage = self.destinations.add_incoming(target);
-        RoutedMessage {
-            target,
-            message,
-            copies: Vec::new(),
-            forwards: Vec::new(),
-            charge: None,
-            store_charge: None,
-            _usage,
-        }
-    }
-
-    pub(super) fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
-        if let Target::Topic(topic) = routed.target
-            && let Some(body) = routed.message.body().expected()
-        {
-            let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
-            routed.copies.extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
-            let cost = self.destinations.durable_cost(topic, body.header_size());
-            self.context.budget().charge(cost + MESSAGE_COST * routed.copies.len() as u64);
-        }
-    }
-
     /// Handles the result of storing a non-transacted message. On success, enqueues the message and replies
     /// to the producer. Any resends of the message that arrived during the write get the same result.
     pub(super) fn on_send_stored(
@@ -319,101 +263,48 @@ impl Machine {
         }
     }
 
-    /// Enqueues a message on its queue, or on every matching subscription of its topic. `from` is the
-    /// publisher's connection, used for `no_local` filtering.
-    pub(super) fn enqueue_routed(
-        &mut self,
-        mut routed: RoutedMessage,
-        reason: EnqueueReason,
-        from: Option<ConnectionKey>,
-    ) {
-        let (copies, forwards) = (std::mem::take(&mut routed.copies), std::mem::take(&mut routed.forwards));
-        let has_recipient =
-            !copies.is_empty() || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
-        for (queue, copy) in copies {
-            self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
-        }
-        match routed.target {
-            Target::Queue(queue) => {
-                self.enqueue_charged(queue, routed.message, reason, routed.store_charge.as_ref());
-                if let Some(charge) = routed.charge
-                    && let Some(queue) = self.destinations.queue_mut(queue)
-                {
-                    queue.charge_newest(*charge);
-                }
+    /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
+    /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
+    fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
+        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else { return false };
+        let own =
+            send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
+        match self.duplicate_ids.claim_of(&key) {
+            None if !self.is_recent_duplicate_id(&key) => return false,
+            Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
+            // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
+            Some(claim) if Some(claim) != own.as_ref() => {
+                let message_id =
+                    send.message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+                self.reject_send(request, send, &ProviderError::InDoubt { message_id });
+                return true;
             }
-            Target::Topic(topic) => {
-                if let Some(body) = routed.message.body() {
-                    self.retain(routed.target, body, routed.message.id());
-                }
-                self.publish(topic, routed, reason, from, has_recipient);
-            }
+            _ => self.confirm(request.id, Ok(Confirmation::Done)),
         }
-        for forward in forwards {
-            self.enqueue_routed(forward, reason, from);
-        }
+        self.count_duplicate_id(&key);
+        true
     }
 
-    /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
-    /// message was routed, discards the message.
-    pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
-        self.enqueue_charged(key, message, reason, None);
-    }
-
-    /// Like [`Self::enqueue`], but the queue keeps `store_charge` for as long as it stores the message.
-    pub(super) fn enqueue_charged(
-        &mut self,
-        key: QueueKey,
-        message: Arc<MessageRef>,
-        reason: EnqueueReason,
-        store_charge: Option<&Arc<Debit>>,
-    ) {
-        let is_expired = message.is_expired(self.context.wall()) && !self.destinations.is_being_replaced(key);
-        let Some(queue) = self.destinations.queue_mut(key) else {
-            // A destination that awaits a message can be deleted only if it is temporary.
-            match message.body().and_then(|body| body.headers().destination.as_ref()) {
-                Some(to) if to.is_temporary() => self.report_discard(to, DiscardReason::TemporaryDeleted),
-                Some(to) => self.report_discard(to, DiscardReason::SubscriptionDeleted),
-                None => {}
-            }
-            return self.cache.release(message);
+    /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
+    /// that later sends with the same id are detected.
+    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
+        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else {
+            return self.accept_send(request, send, ticket);
         };
-        let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
-        let (id, spill_state) = (message.id(), message.spill_state());
-        let is_shed = reason == EnqueueReason::Sent && queue.sheds(&message, self.cache.shedding_threshold());
-        let at = key.at(queue.push(message, reason, self.context.now()));
-        if let Some(charge) = store_charge {
-            queue.keep_store_charge(at.position, charge);
+        let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
+        let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
+        self.accept_send(request, send, ticket);
+        match (transaction, self.writes.append_since(mark), message_id) {
+            (Some(transaction), batch, _) => {
+                let persistence = if batch.is_some() { Persistence::OnSuccess } else { Persistence::Never };
+                self.duplicate_ids.claim(key, Claim::Transaction(transaction), persistence);
+            }
+            (None, Some((operations, waiters)), Some(id)) => {
+                operations.push(self.duplicate_ids.next_record(&key, self.context.wall(), None));
+                waiters.continuations.push(OnStored::DuplicateId(key.clone()));
+                self.duplicate_ids.claim(key, Claim::Write(id), Persistence::OnSuccess);
+            }
+            _ => self.remember_duplicate_id(key, now, false),
         }
-        if spill_state == SpillState::Writing
-            && let Some(spills) = self.pager.spills_mut().expected()
-        {
-            spills.committed.insert(id, at);
-        }
-        if self.publications.excludes(key) && queue.destination().is_topic() {
-            // The subscription is newer than the message, so it has lost nothing.
-            return self.delete(at, RemoveReason::Discarded);
-        }
-        if is_shed {
-            return self.discard(at, DiscardReason::SlowSubscriber);
-        }
-        if is_paged_out {
-            self.pager.mark_unloadable(at);
-        }
-        if is_expired {
-            return self.expire(at);
-        }
-        if let Some(expiration) = expiration {
-            self.timers.insert(expiration, Timer::Expiry(at));
-        }
-        self.pager.mark_idle(at);
-        self.context.schedule_queue(queue);
-    }
-}
-
-pub(super) fn no_destination() -> ProviderError {
-    ProviderError::InvalidDestination {
-        destination: "the message's destination".to_owned(),
-        reason: "header `destination` is not set".to_owned(),
     }
 }

@@ -5,6 +5,7 @@ use corriere_core::quota::Resource;
 use corriere_core::time::Moment;
 use corriere_store::{StoreError, SubscriptionName};
 
+use super::reply::Reply;
 use crate::internal;
 use crate::machine::accounts::Terms;
 use crate::machine::advisories::{self, EndpointKey};
@@ -15,18 +16,8 @@ use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
-use crate::machine::store_writes::WriteMark;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
-
-/// When to send the reply to a successful command.
-pub(super) enum Reply {
-    Now(Confirmation),
-    /// Reply after the command's store writes complete.
-    WhenStored,
-    /// The handler sends the reply itself.
-    Deferred,
-}
 
 impl Machine {
     /// Processes one input and returns the effects that the caller must perform.
@@ -491,22 +482,5 @@ impl Machine {
             self.confirm(request, result.map(|()| Confirmation::Done));
         }
         self.try_resume_appends();
-    }
-
-    /// Sends the response to a client command or an admin request.
-    pub(super) fn confirm(&mut self, request: RequestId, result: Result<Confirmation, ProviderError>) {
-        if let Some(counts) = self.transfers.finish_request(request) {
-            self.context.effects().admin_results.push((request, result.map(|_| counts)));
-        } else if request != RequestId::ONE_WAY {
-            self.context.effects().confirmations.push((request, result));
-        }
-    }
-
-    /// Replies to `request` once every store write issued after `since` has completed. Replies immediately if
-    /// there are no such writes.
-    pub(super) fn confirm_when_stored(&mut self, request: RequestId, since: WriteMark) {
-        if !self.writes.defer_confirmation(request, since) && !self.writes.is_held(request) {
-            self.confirm(request, Ok(Confirmation::Done));
-        }
     }
 }

@@ -7,15 +7,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
-use corriere_core::{Destination, DiscardReason};
-use corriere_store::{StoreOperation, SubscriptionName};
+use corriere_core::provider::{Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::quota::Resource;
+use corriere_core::{Destination, DiscardReason, Selector, SessionId};
+use corriere_store::{StoreError, StoreOperation, SubscriptionName};
 
-use crate::machine::clients::Consumer;
+use super::routing::check_physical;
+use crate::machine::clients::{Browser, Consumer};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
+use crate::machine::records::QueueSetting;
 use crate::machine::state::Machine;
 
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
@@ -297,6 +301,82 @@ impl Machine {
             self.durables.public_name(name),
             format!("{holder}, which has not settled {} of its messages", queue.stats().in_flight),
         ))
+    }
+
+    /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
+    fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
+        let consumers = self.destinations.bound_consumers(name);
+        let sponsored = match self.destinations.queue(queue).and_then(|it| it.usage().charge()) {
+            Some(charge) => self.sponsored(charge.account(), consumers.clone()),
+            None => BTreeSet::new(),
+        };
+        for key in consumers {
+            if !sponsored.contains(&key)
+                && let Err(error) = self.try_charge_match(key, queue)
+            {
+                // A consumer that stayed open without the new queue would miss messages unnoticed.
+                let cause = Cause::failure(error.to_string());
+                let event = Event::SubscriptionEnded { subscription: key.1, error };
+                self.context.effects().notifications.push((key.0, event));
+                self.abort_consumer(key, &cause);
+            } else {
+                self.attach(key, queue);
+            }
+        }
+    }
+
+    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
+    /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
+    ///
+    /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
+    /// must also survive a restart, so it has a setting.
+    pub(super) fn bind_new_queues(&mut self) -> bool {
+        let mut is_storing = false;
+        while let Some(key) = self.destinations.pop_new_queue() {
+            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
+            self.attach_wildcard_consumers(key, &queue);
+            if self.destinations.config().virtual_topic(&queue).is_some() {
+                let selection = self.destinations.stored_selection(&queue).unwrap_or_default();
+                self.put_queue_setting(key, QueueSetting::Virtual, &selection);
+                self.writes.on_complete(OnStored::VirtualQueue(queue));
+                is_storing = true;
+            }
+        }
+        is_storing
+    }
+
+    pub(super) fn on_virtual_queue_stored(&mut self, queue: Destination, outcome: &Result<(), StoreError>) {
+        if let Err(error) = outcome {
+            let text = format!("the queue will not survive a restart until it has stored a message: {error}");
+            self.warn(queue, None, text);
+        }
+    }
+
+    pub(super) fn open_browser(
+        &mut self,
+        key: ConsumerKey,
+        session: SessionId,
+        destination: &Destination,
+        selector: Option<Selector>,
+    ) -> Result<(), ProviderError> {
+        self.clients.check_unused(key)?;
+        check_physical(destination, "browsed")?;
+        if destination.is_topic() {
+            return Err(invalid_destination(destination, "only queues can be browsed"));
+        }
+        if destination.is_temporary() {
+            self.owned_temporary(key.0, destination)?;
+            self.check_temporary_browsers(destination)?;
+        }
+        let charge =
+            self.clients.charge(key.0, Resource::Consumers, footprint::of_selector(selector.as_ref()))?;
+        let queue = self.destinations.find_queue(destination);
+        self.clients.add_browser(key, Browser::new(key.1, session, queue, selector, charge))?;
+        match queue {
+            Some(_) => self.poll_browser(key),
+            None => self.context.effects().browse_ends.push(key),
+        }
+        Ok(())
     }
 }
 

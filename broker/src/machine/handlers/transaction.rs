@@ -9,12 +9,14 @@ use corriere_core::provider::{Cause, Confirmation, Event, ProviderError, Rollbac
 use corriere_core::{DiscardReason, TransactionId, Xid};
 use corriere_store::{EnqueueReason, RemoveReason};
 
+use crate::machine::admission::BlockedSend;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
 use crate::machine::transactions::{Decision, TransactedAck};
 use crate::machine::uncommitted::UncommittedSend;
 use crate::status::{BranchState, Resolution};
@@ -313,6 +315,26 @@ impl Machine {
             self.requeue(at, None);
         }
         self.remove_consumer_if_finished(key);
+    }
+
+    /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's
+    /// transaction, if any. Does not mark that transaction rollback-only.
+    pub(super) fn cancel_blocked_send(
+        &mut self,
+        number: u64,
+        error: ProviderError,
+    ) -> Option<TransactionKey> {
+        let blocked = self.admission.remove(number)?;
+        self.confirm(blocked.request.id, Err(error));
+        self.unblock(&blocked)
+    }
+
+    /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
+    /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
+    pub(super) fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
+        self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
+        let key = blocked.transaction()?;
+        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
     }
 }
 

@@ -11,9 +11,7 @@ use corriere_core::quota::Resource;
 use corriere_core::{DiscardReason, Message, Timestamp};
 use corriere_store::EnqueueReason;
 
-use super::mailbox::milliseconds;
-use super::routing::check_sendable;
-use super::send::no_destination;
+use super::routing::{check_sendable, no_destination};
 use crate::internal;
 use crate::machine::accounts::Debit;
 use crate::machine::admission::{Demand, Origin};
@@ -198,4 +196,8 @@ impl Machine {
             );
         }
     }
+}
+
+pub(super) fn milliseconds(duration: Duration) -> u64 {
+    Timestamp(0).saturating_add(duration).0
 }
