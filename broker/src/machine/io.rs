@@ -132,7 +132,7 @@ pub struct Effects {
     pub marks: Vec<(u32, DispatchMark)>,
     /// The consumers that depend on `attempts` and `marks`, including those of earlier steps. Their deliveries,
     /// events and responses must wait until these are recorded. A consumer may be listed more than once.
-    pub await_records: Vec<ConsumerKey>,
+    pub await_delivery_log: Vec<ConsumerKey>,
     /// Messages to page in. Report the results with [`Input::Loaded`].
     pub load: Vec<StoredId>,
     /// Index pages to read from the store, each with the range of messages that it covers. Report each result

@@ -97,7 +97,7 @@ impl<C: Continuation> StoreWrites<C> {
         self.max_operations = count;
     }
 
-    /// Returns whether the last batch is so large that [`Self::record`] will start another.
+    /// Returns whether the last batch is so large that [`Self::push`] will start another.
     pub(crate) fn is_last_full(&self) -> bool {
         self.batches.last().is_some_and(|(operations, _)| operations.len() >= self.max_operations)
     }
@@ -120,7 +120,7 @@ impl<C: Continuation> StoreWrites<C> {
     }
 
     /// Adds an operation to the open batch, or starts a new batch.
-    pub(crate) fn record(&mut self, operation: StoreOperation) {
+    pub(crate) fn push(&mut self, operation: StoreOperation) {
         let needs_own_batch = matches!(
             operation,
             StoreOperation::Append { .. }
@@ -194,12 +194,12 @@ impl<C: Continuation> StoreWrites<C> {
     }
 
     /// Records the `operations` that move or copy one message. They form a separate batch.
-    pub(crate) fn record_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
+    pub(crate) fn push_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
         self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
     }
 
-    /// Adds an operation that must follow everything that [`Self::record`] adds for the current input.
-    pub(crate) fn record_last(&mut self, operation: StoreOperation) {
+    /// Adds an operation that must follow everything that [`Self::push`] adds for the current input.
+    pub(crate) fn push_last(&mut self, operation: StoreOperation) {
         match self.transfers.last_mut() {
             Some((operations, waiters)) if waiters.continuations.is_empty() => operations.push(operation),
             _ => self.transfers.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),

@@ -191,7 +191,7 @@ impl State {
         }
         if self.records_deliveries {
             let records = Records { attempts: effects.attempts, marks: effects.marks };
-            self.recorder.add(records, effects.await_records);
+            self.recorder.add(records, effects.await_delivery_log);
         }
         if !effects.load.is_empty() {
             self.work.pending.push_back(Work::Load(effects.load));

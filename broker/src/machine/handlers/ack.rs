@@ -165,7 +165,7 @@ impl Machine {
             if let Some(entry) =
                 machine.destinations.queue(at.queue).and_then(|it| it.stored_entry(at.position))
             {
-                machine.writes.record(StoreOperation::Remove {
+                machine.writes.push(StoreOperation::Remove {
                     stored: entry.message().id(),
                     reason: RemoveReason::Acknowledged,
                     transaction: Some(transaction.enlist_store()),

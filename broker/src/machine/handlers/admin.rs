@@ -159,7 +159,7 @@ impl Machine {
             self.duplicate_ids.claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
         let duplicate_key = key.map(Box::new);
-        self.writes.record_transfer(operations, OnStored::Import { request, routed, duplicate_key });
+        self.writes.push_transfer(operations, OnStored::Import { request, routed, duplicate_key });
     }
 
     /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
@@ -309,13 +309,13 @@ impl Machine {
         }
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
-            self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });
+            self.writes.push_transfer(operations, OnStored::AdminTransfer { request, routed, source });
         } else {
             // The target destination does not store the message, so enqueue it there before removing the
             // original from the store.
             self.complete_admin_transfer(request, routed, source);
             if let Some(removal) = removal {
-                self.writes.record(removal);
+                self.writes.push(removal);
             }
         }
     }

@@ -122,7 +122,7 @@ impl Machine {
             return self.complete_transfer(routed, source);
         };
         let operations = source.iter().filter_map(|it| it.store_operation()).chain([append]).collect();
-        self.writes.record_transfer(operations, OnStored::DeadLetter { routed, source });
+        self.writes.push_transfer(operations, OnStored::DeadLetter { routed, source });
     }
 
     /// Starts moving a message by removing it from its source queue. Returns the removed entry, which is

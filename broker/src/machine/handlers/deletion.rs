@@ -55,7 +55,7 @@ impl Machine {
         }
         self.remove_destination(destination);
         if let Some(deletion) = self.retained.clear(destination) {
-            self.writes.record(deletion);
+            self.writes.push(deletion);
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ impl Machine {
             Some(Target::Queue(key)) => {
                 self.delete_queue_settings(key);
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
-                self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
+                self.writes.push(StoreOperation::RemoveQueue(destination.clone()));
             }
             Some(topic) => {
                 let names: Vec<_> =
@@ -102,13 +102,13 @@ impl Machine {
         for queue in self.durables.remove(&name) {
             self.delete_queue(queue, DiscardReason::SubscriptionDeleted);
         }
-        self.writes.record(StoreOperation::RemoveSubscription(name));
+        self.writes.push(StoreOperation::RemoveSubscription(name));
     }
 
     pub(super) fn store_offline_since(&mut self, subscription: SubscriptionName, since: Option<Timestamp>) {
         if self.durables.set_offline_since(&subscription, since) {
             let since = since.map(|time| self.context.moment().to_wall(time));
-            self.writes.record(StoreOperation::SubscriptionOffline { subscription, since });
+            self.writes.push(StoreOperation::SubscriptionOffline { subscription, since });
         }
     }
 

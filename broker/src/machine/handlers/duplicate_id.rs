@@ -39,7 +39,7 @@ impl Machine {
         if is_accepted {
             self.remember_duplicate_id(key, self.context.now(), persistence != Persistence::Never);
         } else if persistence == Persistence::Prepared {
-            self.writes.record(key.record_key().delete());
+            self.writes.push(key.record_key().delete());
         }
     }
 
@@ -54,7 +54,7 @@ impl Machine {
                     self.duplicate_ids.claim(key, Claim::Transaction(branch), Persistence::Prepared);
                 }
                 // A commit would have replaced the record, so the branch was rolled back.
-                Some(_) => self.writes.record(key.record_key().delete()),
+                Some(_) => self.writes.push(key.record_key().delete()),
             }
         }
     }
@@ -65,7 +65,7 @@ impl Machine {
         }
         self.duplicate_ids.accept(key, time, has_record, self.destinations.config().duplicate_id_cache_size);
         for deletion in self.duplicate_ids.take_deletions(BATCH_IDS) {
-            self.writes.record(deletion);
+            self.writes.push(deletion);
         }
     }
 
@@ -73,7 +73,7 @@ impl Machine {
         let (now, window) = (self.context.now(), self.destinations.config().duplicate_id_window);
         let count = self.duplicate_ids.expire(|time| now.since(time) >= window, BATCH_IDS);
         for deletion in self.duplicate_ids.take_deletions(1) {
-            self.writes.record(deletion);
+            self.writes.push(deletion);
         }
         if self.duplicate_ids.is_empty() {
             return;

@@ -74,7 +74,7 @@ impl Machine {
             MailboxWrite::State { mailbox: number, key, value } => match self.mailboxes.get_mut(number) {
                 Some(mailbox) => mailbox.set_state(key, value),
                 // The mailbox was deleted before it knew of this record.
-                None => self.writes.record(RecordKey::Mailbox(number, MailboxPart::State(key)).delete()),
+                None => self.writes.push(RecordKey::Mailbox(number, MailboxPart::State(key)).delete()),
             },
             // This succeeds even if the store has rejected the new expiry, because consumers must be able to drain it.
             MailboxWrite::Resumed { mailbox, request } => {
@@ -215,7 +215,7 @@ impl Machine {
             replay_record = self.begin_replay(attachment.mailbox, &filter);
         }
         if is_durable && (!is_unchanged || replay_record.is_some()) {
-            self.writes.record(
+            self.writes.push(
                 RecordKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id)).put(filter.to_fields()),
             );
             if let Some(record) = replay_record {
@@ -270,7 +270,7 @@ impl Machine {
         self.set_shedding(queue, shedding);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
-            self.writes.record(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
+            self.writes.push(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
             if has_replay_record {
                 self.writes.extend_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
@@ -301,7 +301,7 @@ impl Machine {
             None => record.delete(),
         };
         if self.writes.mark() == mark {
-            self.writes.record(operation);
+            self.writes.push(operation);
         } else {
             self.writes.extend_last(operation);
         }
@@ -378,7 +378,7 @@ impl Machine {
         let record = RecordKey::Mailbox(number, part);
         let Some(mailbox) = self.mailboxes.get_mut(number) else {
             // A crash has interrupted the deletion of the mailbox.
-            self.writes.record(record.delete());
+            self.writes.push(record.delete());
             return Ok(());
         };
         match part {

@@ -64,7 +64,7 @@ impl Machine {
         for filter in mailbox.filters() {
             self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
             if self.replays.cancel((key, filter.id)) {
-                self.writes.record_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+                self.writes.push_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         if let Some(due) = mailbox.expires_at() {
@@ -78,7 +78,7 @@ impl Machine {
         if mailbox.is_durable {
             // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
             for part in mailbox.parts() {
-                self.writes.record_last(RecordKey::Mailbox(number, part).delete());
+                self.writes.push_last(RecordKey::Mailbox(number, part).delete());
             }
         }
         true
@@ -119,7 +119,7 @@ impl Machine {
     pub(super) fn store_lifetime(&mut self, number: u64) {
         if let Some(mailbox) = self.mailboxes.get(number).expected() {
             let lifetime = mailbox.lifetime(self.context.moment());
-            self.writes.record(RecordKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
+            self.writes.push(RecordKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
         }
     }
 

@@ -24,7 +24,7 @@ impl Machine {
         if is_paused {
             self.put_queue_setting(key, QueueSetting::Paused, "");
         } else {
-            self.writes.record(RecordKey::Queue(queue.clone(), QueueSetting::Paused).delete());
+            self.writes.push(RecordKey::Queue(queue.clone(), QueueSetting::Paused).delete());
         }
         self.writes.on_complete(OnStored::Pause { queue: key, is_paused });
         Ok(())
@@ -49,7 +49,7 @@ impl Machine {
     pub(super) fn put_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: &str) {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.note_setting();
-        self.writes.record(RecordKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
+        self.writes.push(RecordKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
     }
 
     pub(super) fn set_paused(&mut self, key: QueueKey, is_paused: bool) {
@@ -94,7 +94,7 @@ impl Machine {
             && queue.has_settings()
         {
             for setting in QueueSetting::ALL {
-                self.writes.record(RecordKey::Queue(queue.destination().clone(), setting).delete());
+                self.writes.push(RecordKey::Queue(queue.destination().clone(), setting).delete());
             }
         }
     }

@@ -131,7 +131,7 @@ impl Machine {
         if queue.backlog().is_superseded(at.position) {
             state.hold = Some(Hold::Superseded);
         }
-        self.writes.record(StoreOperation::DeliveryState { stored: entry.message().id(), state });
+        self.writes.push(StoreOperation::DeliveryState { stored: entry.message().id(), state });
     }
 
     /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock the
@@ -147,7 +147,7 @@ impl Machine {
     pub(super) fn delete(&mut self, at: EntryKey, reason: RemoveReason) {
         let Some(removed) = self.remove_entry(at, reason) else { return };
         if let Some(operation) = removed.store_operation() {
-            self.writes.record(operation);
+            self.writes.push(operation);
         }
         removed.entry.release(&mut self.cache);
     }

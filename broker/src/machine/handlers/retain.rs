@@ -38,7 +38,7 @@ impl Machine {
             return Ok(());
         }
         for deletion in self.retained.expire(self.context.wall()) {
-            self.writes.record(deletion);
+            self.writes.push(deletion);
         }
         for topic in to.members().filter(|it| it.is_topic() && !it.is_temporary()) {
             self.retained.check_room(&topic, message)?;

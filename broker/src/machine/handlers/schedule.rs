@@ -257,7 +257,7 @@ impl Machine {
         let _usage =
             self.destinations.queue(at.queue).map(|queue| queue.usage().add_consumer()).unwrap_or_default();
         let firing = Firing { job: at, routed, next, newest_subscription, _usage };
-        self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
+        self.writes.push_transfer(operations, OnStored::Firing(Box::new(firing)));
         true
     }
 

@@ -183,7 +183,7 @@ impl Machine {
         };
         let enlist = || Some(transaction.enlist_store());
         if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist) {
-            self.writes.record(append);
+            self.writes.push(append);
         }
         // Each destination's copy is paged out separately.
         let parts = routed.split().map(|routed| {

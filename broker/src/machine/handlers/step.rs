@@ -109,8 +109,8 @@ impl Machine {
         self.writes.submit(&mut effects.store);
         effects.attempts = self.attempts.take_updates();
         effects.marks = self.marks.take_updates();
-        effects.await_records = self.marks.take_waiting();
-        effects.await_records.extend(self.attempts.take_waiting());
+        effects.await_delivery_log = self.marks.take_waiting();
+        effects.await_delivery_log.extend(self.attempts.take_waiting());
         self.sweep_marks();
         effects.load.extend(self.pager.take_requests());
         effects.remove_spilled = self.cache.take_released_spills();

@@ -188,7 +188,7 @@ impl Machine {
                     self.destinations.set_charge(Target::Queue(queue), charge);
                 }
                 let (subscription, topic) = (name.clone(), topic.clone());
-                self.writes.record(StoreOperation::CreateSubscription {
+                self.writes.push(StoreOperation::CreateSubscription {
                     subscription,
                     topic,
                     no_local,

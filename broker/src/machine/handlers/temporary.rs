@@ -128,7 +128,7 @@ impl Machine {
         } else if let Some(jobs) = self.destinations.name(Target::Queue(key)).cloned() {
             self.delete_queue(key, DiscardReason::TemporaryDeleted);
             self.destinations.remove(&jobs);
-            self.writes.record(StoreOperation::RemoveQueue(jobs));
+            self.writes.push(StoreOperation::RemoveQueue(jobs));
         }
     }
 

@@ -35,7 +35,7 @@ impl Machine {
         }
         if let Some(operation) = transaction.begin_storing(decision) {
             self.mark_in_doubt(key, decision);
-            self.writes.record(operation);
+            self.writes.push(operation);
             for record in
                 self.duplicate_ids.records_of(key, decision == Decision::Prepare, self.context.wall())
             {
@@ -267,7 +267,7 @@ impl Machine {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }
         if let Some(operation) = transaction.rollback_operation() {
-            self.writes.record(operation);
+            self.writes.push(operation);
         }
         self.notify_participants(key, transaction.participants(), false);
         for id in self.duplicate_ids.take_keys_of(key) {

@@ -84,7 +84,7 @@ impl Machine {
     pub(super) fn add_will(&mut self, will: Will) -> u64 {
         let number = self.mailboxes.next_number();
         if let Some(record) = will.to_record(number).expected() {
-            self.writes.record(record);
+            self.writes.push(record);
         }
         self.mailboxes.insert_will(number, will);
         number
@@ -131,7 +131,7 @@ impl Machine {
             self.timers.remove(due, Timer::Mailbox(MailboxTimer::Will(number)));
         }
         self.mailboxes.remove_will(number);
-        self.writes.record(RecordKey::Will(number).delete());
+        self.writes.push(RecordKey::Will(number).delete());
     }
 
     pub(super) fn publish_will(&mut self, number: u64) {
