@@ -126,7 +126,9 @@ impl Model {
         let number = self.sent.len();
         for &reader in sent.route.1 {
             if reader.color().is_none_or(|color| color == sent.color) {
-                self.copies.insert((number, reader), State::Owed);
+                // A mailbox that lags drops non-persistent messages.
+                let may_drop = reader == Reader::Mailbox && !sent.is_persistent;
+                self.copies.insert((number, reader), if may_drop { State::Optional } else { State::Owed });
             }
         }
         self.sent.push(sent);
