@@ -111,7 +111,7 @@ fn large_branch_rolls_back_if_its_prepare_record_fails() {
     harness.finish_postponed();
     fail_batch(&mut harness);
     harness.store_paused = false;
-    harness.finish_postponed();
+    harness.step(Input::Tick);
     assert!(matches!(harness.outcome(prepare), Some(Err(ProviderError::RolledBack { .. }))));
     assert_no_branch(&mut harness, other);
     assert_rolled_back(&mut harness, consumer);
@@ -124,11 +124,10 @@ fn large_acknowledgement_fails_if_the_store_fails_one_of_its_batches() {
     let ack = harness.submit(consumer.connection, acknowledge(consumer, 1, COUNT, AckKind::Standard, None));
     let later = harness.submit(consumer.connection, Command::WatchEvents);
     harness.complete_batch(Ok(()));
-    harness.step(Input::Tick);
     fail_batch(&mut harness);
     assert_eq!(harness.outcome(ack), None);
     harness.store_paused = false;
-    harness.finish_postponed();
+    harness.step(Input::Tick);
     assert!(matches!(harness.outcome(ack), Some(Err(ProviderError::Store { .. }))));
     assert_eq!(harness.outcome(later), Some(&DONE));
     assert_eq!(harness.machine.pending_writes(), 0);
@@ -144,7 +143,7 @@ fn commit_rolls_back_if_the_store_fails_the_first_batch_of_its_acknowledgement()
     fail_batch(&mut harness);
     let commit = harness.commit(consumer.connection, 1);
     harness.store_paused = false;
-    harness.finish_postponed();
+    harness.step(Input::Tick);
     assert!(harness.outcome(ack).is_some());
     assert!(matches!(harness.outcome(commit), Some(Err(ProviderError::RolledBack { .. }))));
     assert!(!harness.operations.iter().any(|it| matches!(it, StoreOperation::Commit(_))));
@@ -160,7 +159,7 @@ fn store_failure_after_a_stored_commit_fails_only_the_later_send() {
     let later = harness.send(other, message(&queue("q"), 2 * COUNT + 1));
     fail_batch(&mut harness);
     harness.store_paused = false;
-    harness.finish_postponed();
+    harness.step(Input::Tick);
     assert_eq!(harness.outcome(commit), Some(&DONE));
     assert!(matches!(harness.outcome(later), Some(Err(ProviderError::Store { .. }))));
     assert!(harness.pending(&queue("q")).into_iter().eq(COUNT + 1..=2 * COUNT));
