@@ -17,7 +17,7 @@ use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Message, SessionId, SubscriptionId, Timestamp, Value};
 use corriere_store::codec::fields::{DecodeError, FieldReader};
-use corriere_store::{StoreOperation, decode_message, encode_message};
+use corriere_store::{StoreOperation, StoredId, decode_message, encode_message};
 use hashlink::DefaultHashBuilder;
 
 use super::accounts::Debit;
@@ -271,6 +271,8 @@ pub(crate) struct Will {
     pub(crate) delay_millis: u64,
     /// `None` while the connection is open.
     pub(crate) due: Option<Timestamp>,
+    /// The last message that was routed before the first attempt to publish the will.
+    pub(crate) follows: Option<StoredId>,
     pub(crate) charge: Option<Charge>,
     /// What the record of a large will takes of a nearly full store.
     pub(crate) debit: Option<Arc<Debit>>,
@@ -375,7 +377,7 @@ impl Mailboxes {
         self.reserve_number(number.max(mailbox));
         self.insert_will(
             number,
-            Will { message, mailbox, delay_millis, due: None, charge: None, debit: None },
+            Will { message, mailbox, delay_millis, due: None, follows: None, charge: None, debit: None },
         );
         Ok(())
     }

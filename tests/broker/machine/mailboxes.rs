@@ -371,6 +371,22 @@ fn will_that_the_store_rejects_is_published_later_and_only_once() {
 }
 
 #[test]
+fn will_that_had_to_wait_does_not_replace_a_newer_retained_message() {
+    let mut harness = Harness::new();
+    let (watcher, device) = watcher_and_device(&mut harness);
+    let sender = harness.connect();
+    harness.store_paused = true;
+    disconnect(&mut harness, device.connection);
+    reject_pending(&mut harness);
+    harness.send(sender, persistent_retained("wills", 2));
+    assert_eq!(receive_all(&mut harness, watcher), [2, 1]);
+
+    let (late, _) = open(&mut harness, "late", durable());
+    bind(&mut harness, late, filter("wills"));
+    assert_eq!(receive_all(&mut harness, late), [2]);
+}
+
+#[test]
 fn group_shares_its_messages_and_ends_with_its_last_member() {
     let mut harness = Harness::new();
     let sender = harness.connect();

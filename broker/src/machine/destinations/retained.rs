@@ -557,6 +557,13 @@ impl RetainedMessages {
         self.flagged(topic).is_some_and(|it| it.ids.routed <= replay.last_id)
     }
 
+    /// Returns whether `topic` has, or is storing, a flagged message that was routed after `routed`.
+    pub(crate) fn has_newer(&self, topic: &str, routed: StoredId) -> bool {
+        let Some(history) = self.topics.get(topic) else { return false };
+        history.flagged.as_ref().is_some_and(|it| it.ids.routed > routed)
+            || history.incoming.iter().any(|(ids, _)| ids.routed > routed)
+    }
+
     fn histories<'a>(&'a self, destination: &'a Destination) -> impl Iterator<Item = &'a History> {
         self.candidates(destination, None).filter(move |it| destination.includes(&it.topic))
     }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::message::RETAIN;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
 use corriere_core::{DiscardReason, Message, Timestamp};
@@ -58,7 +59,15 @@ impl Machine {
         let debit = self.debit_will(connection, message.size())?;
         let mut message = message.clone();
         job::set_owner(&mut message, self.schedule_owner(connection));
-        Ok(Will { message, mailbox: 0, delay_millis: milliseconds(delay), due: None, charge, debit })
+        Ok(Will {
+            message,
+            mailbox: 0,
+            delay_millis: milliseconds(delay),
+            due: None,
+            follows: None,
+            charge,
+            debit,
+        })
     }
 
     /// Charges a large will to a nearly full store. A small one always fits, so that devices can connect and drain it.
@@ -141,6 +150,11 @@ impl Machine {
         drop(will.debit.take());
         let mut message = will.message.clone();
         let Some(target) = message.headers().destination.clone().expected() else { return };
+        // While the will was waiting for room, its device may have come back and said so.
+        let follows = *will.follows.get_or_insert(self.cache.last_id());
+        if self.retained.has_newer(target.name(), follows) {
+            message.properties_mut_unchecked().remove(RETAIN);
+        }
         self.context.budget().charge(4 * COPY_COST);
         if let Some(guard) = &self.destinations.config().schedule_guard
             && job::owner(&message).is_some_and(|owner| !guard.permits(owner, &target))
