@@ -224,7 +224,7 @@ impl History {
                     ),
                 ) => self.model.set_outcome(&messages, Outcome::Invisible),
                 (Request::Acknowledge(number, reader), Ok(_)) => {
-                    self.model.set_state(number, reader, State::Acknowledged)
+                    self.model.set_state(number, reader, State::Acknowledged);
                 }
                 (Request::Other, Ok(_)) => {}
                 (request, Err(error)) => panic!("{request:?} failed: {error}"),
