@@ -152,7 +152,7 @@ impl Submission {
                     | Change::SubscriptionOffline { .. }
                     | Change::DeliveryState { .. }
                     | Change::Rollback(_)
-            )
+            ) || matches!(change, Change::PutRecord(record) if record.is_replica_state())
         })
     }
 
