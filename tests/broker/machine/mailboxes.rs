@@ -780,6 +780,31 @@ fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
 }
 
 #[test]
+fn backlog_of_small_messages_does_not_drop_a_large_one() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let (sender, mailbox) = retain_states(&mut harness, 0);
+    bind(&mut harness, mailbox, filter("a"));
+    for n in 1..=30 {
+        harness.send(sender, non_persistent(&topic("a"), n));
+    }
+    harness.send(sender, with_body(non_persistent(&topic("a"), 31), 100_000));
+    assert_eq!(harness.received(mailbox).len(), 31);
+}
+
+#[test]
+fn retained_message_that_fills_the_share_of_the_store_can_be_replaced() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    harness.step(Input::StoreReserve { bytes: Some(16 * 15_000) });
+    for n in 1..=3 {
+        let request = harness.send(sender, with_body(persistent_retained("a", n), 10_000));
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+    let request = harness.send(sender, with_body(persistent_retained("b", 4), 10_000));
+    assert_eq!(harness.outcome(request), None);
+}
+
+#[test]
 fn expired_message_of_a_mailbox_is_deleted_and_counted() {
     let mut harness = Harness::new();
     let (sender, mailbox) = retain_states(&mut harness, 0);

@@ -70,7 +70,7 @@ struct Flagged {
     user: Box<str>,
     /// `None` while the message is paged out.
     body: Option<Arc<Message>>,
-    _debit: Option<Arc<Debit>>,
+    debit: Option<Arc<Debit>>,
 }
 
 #[derive(Debug)]
@@ -185,11 +185,16 @@ impl RetainedMessages {
     }
 
     /// Returns how much larger the flagged `message` is than the one that it replaces.
-    fn growth(&self, topic: &Destination, message: &Message) -> u64 {
+    pub(crate) fn growth(&self, topic: &Destination, message: &Message) -> u64 {
         if message.body().size() == 0 {
             return 0;
         }
         flagged_size(topic, message).saturating_sub(self.flagged(topic.name()).map_or(0, |it| it.size))
+    }
+
+    /// Returns what the flagged message of `topic` has added to a nearly full store.
+    pub(crate) fn debit(&self, topic: &Destination) -> Option<Arc<Debit>> {
+        self.flagged(topic.name())?.debit.clone()
     }
 
     /// Returns the operations that store the flagged `message`. One without a body deletes the topic's message.
@@ -243,7 +248,7 @@ impl RetainedMessages {
             expiration: fields.option(FieldReader::u64)?.map(Timestamp),
             user: fields.text()?.into(),
             body: None,
-            _debit: None,
+            debit: None,
         };
         self.insert_flagged(topic, flagged);
         Ok(())
@@ -269,7 +274,7 @@ impl RetainedMessages {
             expiration: message.headers().expiration,
             user: sender(message).into(),
             body: Some(to_retained(message)),
-            _debit: debit,
+            debit,
         };
         self.insert_flagged(topic, flagged);
     }

@@ -10,7 +10,7 @@ use corriere_core::{Body, Destination, DiscardReason, Message};
 use corriere_store::producers::sender;
 use corriere_store::{StoreError, StoredId};
 
-use crate::machine::cache::{ENTRY_BYTES, RoutedMessage};
+use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{RetainedIds, RetainedMessages};
 use crate::machine::ids::{ConnectionKey, RequestId, Target};
@@ -110,10 +110,13 @@ impl Machine {
                 ids
             }
         };
-        let mut debit = None;
-        if self.store_account.share().is_some() {
-            debit =
-                Some(self.store_account.debit(&sender(message).into(), message.size() as u64 + ENTRY_BYTES));
+        // No consumer can free this debit, so only growth is charged.
+        let (mut debit, growth) = (self.retained.debit(topic), self.retained.growth(topic, message));
+        if self.store_account.share().is_none() {
+            debit = None;
+        } else if growth > 0 {
+            let bytes = growth + debit.map_or(0, |it| it.amount());
+            debit = Some(self.store_account.debit(&sender(message).into(), bytes));
         }
         self.retained.set_flagged(topic, message, ids, debit);
         fits

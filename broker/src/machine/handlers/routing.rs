@@ -20,11 +20,16 @@ impl Machine {
     /// Returns whether a send writes a record, and so needs room in the store even if no recipient stores it.
     pub(super) fn has_record(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
-        let may_retain = headers.destination.as_ref().is_some_and(|to| to.is_topic() && !to.is_temporary());
-        // A non-persistent message that clears a retained one only frees space.
-        let is_retained = may_retain
-            && RetainedMessages::is_flagged(message)
-            && (headers.is_persistent() || message.body().size() > 0);
+        let topic = headers.destination.as_ref().filter(|to| to.is_topic() && !to.is_temporary());
+        let is_retained = match topic.filter(|_| RetainedMessages::is_flagged(message)) {
+            None => false,
+            // A non-persistent message that clears a retained one only frees space.
+            Some(_) if self.admission.store_full_reason().is_some() => {
+                headers.is_persistent() || message.body().size() > 0
+            }
+            // A user whose retained messages fill its share can still replace and clear them.
+            Some(topic) => self.retained.growth(topic, message) > 0,
+        };
         is_retained || self.mailboxes.state_entry_of(sender, message).is_some()
     }
 

@@ -81,7 +81,8 @@ impl Machine {
         }
         let (user, size) = (self.clients.user(connection), size as u64);
         if self.admission.store_full_reason().is_some() || self.store_account.remaining(&user) < size {
-            let reason = format!("the store has no room for a will of {size} bytes (`broker.store_limit`)");
+            let reason =
+                format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
             return Err(ProviderError::QuotaExceeded { reason });
         }
         if self.store_account.share().is_none() {

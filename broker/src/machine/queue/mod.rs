@@ -111,6 +111,8 @@ pub(crate) struct Queue {
     has_settings: bool,
     /// `None` unless the queue belongs to a mailbox or to a group of them.
     shedding: Option<Shedding>,
+    /// The size of the non-persistent and of the persistent messages. It omits recovered ones.
+    backlog_bytes: [u64; 2],
     /// `None` while the queue has neither messages nor consumers.
     arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
@@ -155,6 +157,7 @@ impl Queue {
             is_closed: false,
             has_settings: false,
             shedding: None,
+            backlog_bytes: [0; 2],
             arrivals: None,
             last_store_sequence: Some(0),
             dispatcher: Dispatcher::default(),
@@ -341,14 +344,19 @@ impl Queue {
         self.shedding = Some(shedding);
     }
 
-    /// Returns whether the queue drops `message` because its consumer is more than about `max_bytes` behind.
+    /// Returns whether the queue drops `message` because it already has `max_bytes` of messages that it could drop.
     pub(crate) fn sheds(&self, message: &MessageRef, max_bytes: u64) -> bool {
-        let may_drop = match self.shedding {
-            None => false,
-            Some(Shedding::NonPersistent) => !message.is_persistent(),
-            Some(Shedding::All) => true,
+        let [non_persistent, persistent] = self.backlog_bytes;
+        let bytes = match self.shedding {
+            Some(Shedding::All) => non_persistent + persistent,
+            Some(Shedding::NonPersistent) if !message.is_persistent() => non_persistent,
+            _ => return false,
         };
-        may_drop && self.backlog().len() >= MIN_SHEDDING_BACKLOG.max(max_bytes / message.size().max(1))
+        bytes >= max_bytes && self.backlog.len() >= MIN_SHEDDING_BACKLOG
+    }
+
+    fn backlog_bytes_for(&mut self, message: &MessageRef) -> &mut u64 {
+        &mut self.backlog_bytes[usize::from(message.is_persistent())]
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
@@ -429,6 +437,7 @@ impl Queue {
             }
             EnqueueReason::MovedIn | EnqueueReason::Copied => self.stats.moved_in += 1,
         }
+        *self.backlog_bytes_for(&message) += message.size();
         let mut entry = Entry::new(message);
         // Stored messages are enqueued in the order in which the store numbers them.
         if self.stores(entry.message())
@@ -554,6 +563,8 @@ impl Queue {
     pub(crate) fn remove(&mut self, position: Position, reason: RemoveReason) -> Option<Entry> {
         let entry = self.backlog.remove(position)?;
         self.counters(&entry, reason).for_each(|counter| *counter += 1);
+        let bytes = self.backlog_bytes_for(entry.message());
+        *bytes = bytes.saturating_sub(entry.message().size());
         if let Some(ids) = &mut self.job_ids {
             ids.remove(entry.message().job_key(), position);
         }
@@ -571,6 +582,7 @@ impl Queue {
     /// emptied, and these allocations add up to several times the size of the queue.
     pub(crate) fn shrink_if_empty(&mut self) {
         if self.backlog.len() == 0 {
+            self.backlog_bytes = [0; 2];
             let has_consumers = self.dispatcher.consumers().next().is_some();
             self.backlog.shrink(has_consumers);
             self.dispatcher.shrink();
@@ -584,6 +596,7 @@ impl Queue {
     /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its redelivery delay.
     pub(crate) fn restore(&mut self, position: Position, mut entry: Entry, reason: RemoveReason) {
         self.counters(&entry, reason).for_each(|counter| *counter -= 1);
+        *self.backlog_bytes_for(entry.message()) += entry.message().size();
         if reason != RemoveReason::MovedOut {
             entry.not_before = Timestamp(0);
         }
