@@ -6,9 +6,9 @@
 //! The machine is deterministic: it owns no thread, clock, socket or file, and it never depends on hash order.
 //! Tests can therefore replay any history of inputs and compare the effects with a reference model.
 
+mod accounts;
 mod admission;
 mod advisories;
-mod allowances;
 mod attempts;
 mod budget;
 mod cache;
@@ -27,10 +27,9 @@ mod queue;
 mod records;
 mod scheduler;
 mod sequence_map;
-mod settlements;
 mod state;
-mod store_shares;
 mod store_writes;
+mod tasks;
 mod timers;
 mod transactions;
 mod transfers;
@@ -39,11 +38,13 @@ mod unsettled;
 mod usage;
 mod warnings;
 
+pub use budget::StepLimits;
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
     AdminAction, AdminRequest, Batch, Discard, Effects, FlowWarning, Input, MessageOperation,
     QuarantinedMessage, SlotUpdate, SpillRequest,
 };
+pub(crate) use mailboxes::common_topic as mailbox_topic;
 pub(crate) use queue::AgeProbe;
 pub use queue::{BrowseCursor, BrowsedMessage};
 pub(crate) use scheduler::{JobCandidate, job, time_zone};

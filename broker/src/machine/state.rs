@@ -4,24 +4,24 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
 use corriere_store::{LifetimeStats, Recipient, SubscriptionName};
 
-use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
+use super::accounts::SpaceAccount;
+use super::admission::{Admission, DuplicateDetector, DuplicateIds};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
+use super::budget::{StepLimits, WorkBudget};
 use super::cache::MessageCache;
 use super::clients::Clients;
 use super::clients::dispatch_marks::DispatchMarks;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
+use super::destinations::{Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages};
 use super::ids::{ConnectionKey, transaction_key};
 use super::mailboxes::Mailboxes;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
-use super::records::Records;
 use super::scheduler::Scheduler;
-use super::settlements::Settlements;
-use super::store_shares::StoreShares;
 use super::store_writes::StoreWrites;
+use super::tasks::Tasks;
 use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
@@ -61,6 +61,7 @@ use crate::status::subscriptions::DurableSubscription;
 pub struct Machine {
     pub(super) context: StepContext,
     pub(super) timers: Timers,
+    pub(super) tasks: Tasks,
     pub(super) clients: Clients,
     pub(super) attempts: AttemptTracker,
     pub(super) marks: DispatchMarks,
@@ -68,16 +69,13 @@ pub struct Machine {
     pub(super) durables: DurableSubscriptions,
     pub(super) retained: RetainedMessages,
     pub(super) mailboxes: Mailboxes,
-    pub(super) records: Records,
+    pub(super) replays: Replays,
     pub(super) publications: Publications,
-    pub(super) reaper: Reaper,
     pub(super) admission: Admission,
-    pub(super) store_shares: StoreShares,
+    pub(super) memory_account: SpaceAccount,
+    pub(super) store_account: SpaceAccount,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
-    /// `None` unless the duplicate ids are still being loaded after a restart.
-    pub(super) held: Option<HeldInputs>,
-    pub(super) settlements: Settlements,
     pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
@@ -92,26 +90,26 @@ impl Machine {
     /// Creates a state machine that has no destinations and has paging disabled.
     #[must_use]
     pub fn new(config: BrokerConfig) -> Self {
+        let cache = MessageCache::new(config.memory_limit);
         Self {
             context: StepContext::default(),
             timers: Timers::default(),
+            tasks: Tasks::default(),
             clients: Clients::default(),
             attempts: AttemptTracker::default(),
             marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
-            retained: RetainedMessages::new(config.memory_limit),
+            retained: RetainedMessages::new(config.memory_limit, false),
             mailboxes: Mailboxes::default(),
-            records: Records::default(),
+            replays: Replays::default(),
             publications: Publications::default(),
-            reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
-            store_shares: StoreShares::new(),
+            memory_account: SpaceAccount::new(cache.terms()),
+            store_account: SpaceAccount::default(),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
-            held: None,
-            settlements: Settlements::default(),
             scheduler: Scheduler::new(&config),
-            cache: MessageCache::new(config.memory_limit),
+            cache,
             pager: Pager::new(false, &config),
             warnings: Warnings::default(),
             advisories: Advisories::default(),
@@ -120,6 +118,14 @@ impl Machine {
             writes: StoreWrites::new(),
             destinations: Destinations::new(config),
         }
+    }
+
+    /// Replaces the default sizes at which the machine divides its work.
+    #[must_use]
+    pub fn with_step_limits(mut self, limits: StepLimits) -> Self {
+        *self.context.budget() = WorkBudget::new(limits.work);
+        self.writes.set_max_operations(limits.batch_operations);
+        self
     }
 
     /// Returns the statistics of a destination. For a topic, the statistics are summed over all its
@@ -146,11 +152,6 @@ impl Machine {
     #[must_use]
     pub fn pending_writes(&self) -> usize {
         self.writes.in_flight()
-    }
-
-    /// Returns whether an operation that settles many messages needs further ticks.
-    pub(crate) fn is_settling(&self) -> bool {
-        !self.settlements.is_empty()
     }
 
     /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure of work.

@@ -12,6 +12,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::provider::ProviderError;
 use corriere_store::StoreOperation;
 
+use super::budget::StepLimits;
 use super::errors::Expected;
 use super::ids::{BatchId, RequestId};
 use super::io::Batch;
@@ -39,6 +40,19 @@ pub(crate) struct Waiters<C> {
 
 type Unsubmitted<C> = (Vec<StoreOperation>, Waiters<C>);
 
+/// Operations and continuations that join the batch of a message, so that the store applies all or none.
+#[derive(Debug)]
+pub(crate) struct SideWrites<C> {
+    pub(crate) operations: Vec<StoreOperation>,
+    pub(crate) continuations: Vec<C>,
+}
+
+impl<C> Default for SideWrites<C> {
+    fn default() -> Self {
+        Self { operations: Vec::new(), continuations: Vec::new() }
+    }
+}
+
 /// A position in the lists of unsubmitted store batches. Used to find the batches that were added after that
 /// point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +67,9 @@ pub(crate) struct StoreWrites<C> {
     batches: Vec<Unsubmitted<C>>,
     /// Whether more operations may be added to the last batch in `batches`.
     is_last_open: bool,
-    /// Batches that move or copy one message each. They are submitted after `batches`.
+    /// The size at which a batch takes no further independent operations.
+    max_operations: usize,
+    /// The batches that are submitted after `batches`. Most move or copy one message.
     transfers: Vec<Unsubmitted<C>>,
     in_flight: BTreeMap<BatchId, Waiters<C>>,
     appends_in_flight: usize,
@@ -68,12 +84,22 @@ impl<C: Continuation> StoreWrites<C> {
         Self {
             batches: Vec::new(),
             is_last_open: false,
+            max_operations: StepLimits::default().batch_operations,
             transfers: Vec::new(),
             in_flight: BTreeMap::new(),
             appends_in_flight: 0,
             requests: LookupMap::new(),
             last_id: 0,
         }
+    }
+
+    pub(crate) fn set_max_operations(&mut self, count: usize) {
+        self.max_operations = count;
+    }
+
+    /// Returns whether the last batch is so large that [`Self::push`] will start another.
+    pub(crate) fn is_last_full(&self) -> bool {
+        self.batches.last().is_some_and(|(operations, _)| operations.len() >= self.max_operations)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -94,11 +120,12 @@ impl<C: Continuation> StoreWrites<C> {
     }
 
     /// Adds an operation to the open batch, or starts a new batch.
-    pub(crate) fn record(&mut self, operation: StoreOperation) {
+    pub(crate) fn push(&mut self, operation: StoreOperation) {
         let needs_own_batch = matches!(
             operation,
             StoreOperation::Append { .. }
                 | StoreOperation::CreateSubscription { .. }
+                | StoreOperation::PutRecord(_)
                 | StoreOperation::Commit(_)
                 | StoreOperation::Prepare(_)
         );
@@ -106,7 +133,7 @@ impl<C: Continuation> StoreWrites<C> {
             Some((operations, _)) if self.is_last_open && !needs_own_batch => operations.push(operation),
             _ => self.batches.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
         }
-        self.is_last_open = !needs_own_batch;
+        self.is_last_open = !needs_own_batch && !self.is_last_full();
     }
 
     /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use [`Self::extend_last`].
@@ -122,6 +149,16 @@ impl<C: Continuation> StoreWrites<C> {
             operations.push(operation);
         }
         self.is_last_open = false;
+    }
+
+    /// Like [`Self::extend_last`], for any number of operations and their continuations.
+    pub(crate) fn join_last(&mut self, side: SideWrites<C>) {
+        for operation in side.operations {
+            self.extend_last(operation);
+        }
+        for continuation in side.continuations {
+            self.on_complete(continuation);
+        }
     }
 
     /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching `predicate`.
@@ -157,8 +194,16 @@ impl<C: Continuation> StoreWrites<C> {
     }
 
     /// Records the `operations` that move or copy one message. They form a separate batch.
-    pub(crate) fn record_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
+    pub(crate) fn push_transfer(&mut self, operations: Vec<StoreOperation>, continuation: C) {
         self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
+    }
+
+    /// Adds an operation that must follow everything that [`Self::push`] adds for the current input.
+    pub(crate) fn push_last(&mut self, operation: StoreOperation) {
+        match self.transfers.last_mut() {
+            Some((operations, waiters)) if waiters.continuations.is_empty() => operations.push(operation),
+            _ => self.transfers.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
+        }
     }
 
     /// Closes the current batch and returns a marker for the current position. `defer_confirmation` uses the
@@ -211,6 +256,7 @@ impl<C: Continuation> StoreWrites<C> {
             if !is_awaited
                 && let Some(last) = output.last_mut()
                 && !last.is_awaited
+                && last.operations.len() < self.max_operations
                 && last.operations.iter().chain(&operations).all(is_removal)
             {
                 last.operations.extend(operations);

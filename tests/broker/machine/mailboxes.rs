@@ -12,9 +12,11 @@ use corriere_core::provider::{
     AcceptorCommand, AckKind, Command, Confirmation, MAILBOX_STATE_KEY, MailboxCommand, MailboxContents,
     MailboxFilter, OpenMailbox, ProviderError,
 };
-use corriere_core::{Body, DeliveryMode, Destination, Message, SessionId, SubscriptionId, Value};
+use corriere_core::{
+    Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
+};
 use corriere_store::{
-    EnqueueReason, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    EnqueueReason, LifetimeStats, Recipient, Record, Recovered, RecoveredSubscription, ScanRange, StoreError,
     StoreOperation, StoredId,
 };
 
@@ -88,25 +90,21 @@ fn persistent_retained(name: &str, sequence: u64) -> Message {
     message
 }
 
-/// Returns the records that are in the store, oldest first.
-fn records(harness: &Harness) -> Vec<(StoredId, Arc<Message>)> {
+/// Returns the records that are in the store.
+fn records(harness: &Harness) -> Vec<Record> {
     let mut records = BTreeMap::new();
     for operation in &harness.operations {
         match operation {
-            StoreOperation::Append { stored, recipients, message, .. }
-                if recipients[0].destination.name() == "$corriere.records" =>
-            {
-                records.insert(*stored, Arc::clone(message));
-            }
-            StoreOperation::Remove { stored, .. } => drop(records.remove(stored)),
+            StoreOperation::PutRecord(record) => _ = records.insert(&record.key, record),
+            StoreOperation::DeleteRecord(key) => _ = records.remove(key),
             _ => {}
         }
     }
-    records.into_iter().collect()
+    records.into_values().cloned().collect()
 }
 
-/// Returns a broker that has recovered the subscriptions of `before`, and awaits the records.
-fn crash(before: &Harness) -> Harness {
+/// Returns a broker that has recovered the subscriptions and the records of `before`.
+fn restart(before: &Harness) -> Harness {
     let (mut subscriptions, mut removed, mut last_id) = (BTreeMap::new(), BTreeSet::new(), StoredId(0));
     for operation in &before.operations {
         match operation.clone() {
@@ -141,18 +139,11 @@ fn crash(before: &Harness) -> Harness {
         subscription.messages.retain(|message| !removed.contains(&message.stored));
     }
     let subscriptions = subscriptions.into_values().collect();
-    let recovered = Recovered { subscriptions, last_id, ..Recovered::default() };
-    let mut machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
-    machine.await_records();
+    let recovered = Recovered { subscriptions, last_id, records: records(before), ..Recovered::default() };
+    let machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
     let mut after = Harness::from_machine(machine);
     after.now = before.now;
     after.operations.clone_from(&before.operations);
-    after
-}
-
-fn restart(before: &Harness) -> Harness {
-    let mut after = crash(before);
-    after.step(Input::RecordsLoaded { records: records(before), is_last: true });
     after
 }
 
@@ -289,16 +280,12 @@ fn resuming_waits_for_the_sends_of_the_previous_connection() {
 }
 
 #[test]
-fn requests_wait_until_the_filters_are_recovered() {
+fn filters_collect_the_first_message_after_a_restart() {
     let mut harness = Harness::new();
     let (mailbox, _) = open(&mut harness, "device", durable());
     bind(&mut harness, mailbox, filter("a"));
 
-    let mut after = crash(&harness);
-    let request = after.submit(ConnectionKey(99), Command::Close);
-    assert_eq!(after.outcome(request), None);
-    after.step(Input::RecordsLoaded { records: records(&harness), is_last: true });
-    assert!(after.outcome(request).is_some());
+    let mut after = restart(&harness);
     let sender = after.connect();
     after.send(sender, message(&topic("a"), 1));
     let (mailbox, _) = open(&mut after, "device", durable());
@@ -384,6 +371,22 @@ fn will_that_the_store_rejects_is_published_later_and_only_once() {
 }
 
 #[test]
+fn will_that_had_to_wait_does_not_replace_a_newer_retained_message() {
+    let mut harness = Harness::new();
+    let (watcher, device) = watcher_and_device(&mut harness);
+    let sender = harness.connect();
+    harness.store_paused = true;
+    disconnect(&mut harness, device.connection);
+    reject_pending(&mut harness);
+    harness.send(sender, persistent_retained("wills", 2));
+    assert_eq!(receive_all(&mut harness, watcher), [2, 1]);
+
+    let (late, _) = open(&mut harness, "late", durable());
+    bind(&mut harness, late, filter("wills"));
+    assert_eq!(receive_all(&mut harness, late), [2]);
+}
+
+#[test]
 fn group_shares_its_messages_and_ends_with_its_last_member() {
     let mut harness = Harness::new();
     let sender = harness.connect();
@@ -428,7 +431,7 @@ fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
     let mut after = restart(&harness);
     let (mailbox, _) = open(&mut after, "device", durable());
     bind(&mut after, mailbox, filter("state.*"));
-    assert_eq!(sequences(&after.received(mailbox)), [3, 4]);
+    assert_eq!(receive_all(&mut after, mailbox), [3, 4]);
 }
 
 #[test]
@@ -679,4 +682,154 @@ fn number_of_topics_that_mailbox_connections_only_publish_to_is_bounded() {
     assert_eq!(harness.machine.destinations().len(), 16_384);
     harness.send(mailbox.connection, non_persistent(&topic("watched"), 17_000));
     assert_eq!(sequences(&harness.received(watcher)), [17_000]);
+}
+
+fn with_body(mut message: Message, bytes: usize) -> Message {
+    *message.body_mut().unwrap() = Body::bytes(Bytes::from(vec![0_u8; bytes]));
+    message
+}
+
+fn discarded(harness: &Harness, reason: DiscardReason) -> u64 {
+    harness.discards.iter().filter(|it| it.reason == reason).map(|it| it.count).sum()
+}
+
+#[test]
+fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber() {
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 800_000, ..BrokerConfig::default() });
+    let (sender, expected) = (harness.connect(), (1..=20).collect::<Vec<u64>>());
+    for &n in &expected {
+        let request =
+            harness.send(sender, with_body(persistent_retained(&format!("state.{n:02}"), n), 10_000));
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("state.*"));
+    assert!(!harness.loads.is_empty());
+    assert_eq!(receive_all(&mut harness, mailbox), expected);
+
+    let consumer =
+        harness.custom_consumer(sender, &topic("state.*"), window(100), |it| it.is_retroactive = true);
+    assert_eq!(receive_all(&mut harness, consumer), expected);
+}
+
+#[test]
+fn unreadable_retained_message_is_counted_and_does_not_hold_up_the_others() {
+    let mut harness = Harness::new();
+    retain_states(&mut harness, 2);
+    let mut after = restart(&harness);
+    let (mailbox, _) = open(&mut after, "late", durable());
+    bind(&mut after, mailbox, filter("state.*"));
+    let stored = after.loads.remove(0);
+    after.step(Input::Loaded { messages: vec![(stored, Err(StoreError::NotFound { stored }))] });
+    assert_eq!(receive_all(&mut after, mailbox), [2]);
+    assert_eq!(discarded(&after, DiscardReason::NotRetained), 1);
+}
+
+#[test]
+fn filter_that_is_bound_while_a_retained_will_is_being_stored_receives_it() {
+    let mut harness = Harness::new();
+    let (_, device) = watcher_and_device(&mut harness);
+    let (late, _) = open(&mut harness, "late", OpenMailbox { expiry: Duration::ZERO, ..durable() });
+    harness.store_paused = true;
+    disconnect(&mut harness, device.connection);
+    harness.submit(late.connection, bind_command(filter("wills")));
+    harness.store_paused = false;
+    assert_eq!(receive_all(&mut harness, late), [1]);
+}
+
+#[test]
+fn full_store_delays_wills_and_refuses_only_large_ones() {
+    let mut harness = Harness::new();
+    let (watcher, device) = watcher_and_device(&mut harness);
+    harness.step(Input::StoreFull { reason: "no space".into() });
+    disconnect(&mut harness, device.connection);
+    assert!(receive_all(&mut harness, watcher).is_empty());
+
+    open(&mut harness, "small", with_will(2, MINUTE));
+    let will = Some(Arc::new(with_body(message(&topic("wills"), 3), 60_000)));
+    let connection = harness.connect_as(Some("large"));
+    let outcome = harness.call(connection, command(MailboxCommand::Open(OpenMailbox { will, ..durable() })));
+    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+
+    harness.step(Input::StoreSpaceAvailable);
+    assert_eq!(receive_all(&mut harness, watcher), [1]);
+}
+
+#[test]
+fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let sender = harness.connect();
+    let [slow, fast] = ["slow", "fast"].map(|client_id| {
+        let (mailbox, _) = open(&mut harness, client_id, durable());
+        bind(&mut harness, mailbox, filter("cam.>"));
+        mailbox
+    });
+    for n in 1..=200 {
+        harness.send(sender, with_body(non_persistent(&topic("cam.a"), n), 10_000));
+        assert_eq!(sequences(&harness.received(fast)), [n]);
+        harness.ack(fast, n, n, AckKind::Individual);
+    }
+    let kept = harness.received(slow).len() as u64;
+    assert_eq!(kept + discarded(&harness, DiscardReason::SlowSubscriber), 200);
+
+    harness.send(sender, with_body(message(&topic("cam.a"), 201), 10_000));
+    assert_eq!(sequences(&harness.received(slow)), [201]);
+    bind(&mut harness, slow, MailboxFilter { collects_offline: false, ..filter("cam.>") });
+    harness.send(sender, with_body(message(&topic("cam.a"), 202), 10_000));
+    assert!(harness.received(slow).is_empty());
+}
+
+#[test]
+fn backlog_of_small_messages_does_not_drop_a_large_one() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let (sender, mailbox) = retain_states(&mut harness, 0);
+    bind(&mut harness, mailbox, filter("a"));
+    for n in 1..=30 {
+        harness.send(sender, non_persistent(&topic("a"), n));
+    }
+    harness.send(sender, with_body(non_persistent(&topic("a"), 31), 100_000));
+    assert_eq!(harness.received(mailbox).len(), 31);
+}
+
+#[test]
+fn retained_message_that_fills_the_share_of_the_store_can_be_replaced() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    harness.step(Input::StoreReserve { bytes: Some(16 * 15_000) });
+    for n in 1..=3 {
+        let request = harness.send(sender, with_body(persistent_retained("a", n), 10_000));
+        assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    }
+    let request = harness.send(sender, with_body(persistent_retained("b", 4), 10_000));
+    assert_eq!(harness.outcome(request), None);
+}
+
+#[test]
+fn expired_message_of_a_mailbox_is_deleted_and_counted() {
+    let mut harness = Harness::new();
+    let (sender, mailbox) = retain_states(&mut harness, 0);
+    bind(&mut harness, mailbox, filter("a"));
+    disconnect(&mut harness, mailbox.connection);
+    let mut expiring = message(&topic("a"), 1);
+    expiring.headers_mut().expiration = Some(harness.now.saturating_add(Duration::from_secs(1)));
+    harness.send(sender, expiring);
+    harness.advance(Duration::from_secs(2));
+    assert_eq!(discarded(&harness, DiscardReason::Expired), 1);
+    assert_eq!(harness.machine.destinations(), [topic("a")]);
+}
+
+#[test]
+fn filters_that_can_all_match_one_topic_are_limited() {
+    let mut harness = Harness::new();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    let deep = |n: u32| filter(&format!("{n}{}", ".*".repeat(15)));
+    for n in 0..256 {
+        bind(&mut harness, mailbox, deep(n));
+    }
+    let outcome = harness.call(mailbox.connection, bind_command(deep(256)));
+    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+    bind(&mut harness, mailbox, filter("plain.>"));
+    harness
+        .call_ok(mailbox.connection, command(MailboxCommand::Unbind { topic: deep(0).topic, group: None }));
+    bind(&mut harness, mailbox, deep(256));
 }

@@ -17,7 +17,7 @@ use crate::measure::programs::Server;
 const NAME: &str = "loop";
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
-    let server = Server::start_nats(1, directory)?.remove(0);
+    let server = Server::start_nats(1, true, directory)?.remove(0);
     load.shape.url = Some(server.url.clone());
     load.shape.persistent = true;
     let mut result = framework::measure(&load, directory).await?;

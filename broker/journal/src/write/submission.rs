@@ -148,10 +148,11 @@ impl Submission {
                 Change::Remove { transaction: None, .. }
                     | Change::RemoveSubscription(_)
                     | Change::RemoveQueue(_)
+                    | Change::DeleteRecord(_)
                     | Change::SubscriptionOffline { .. }
                     | Change::DeliveryState { .. }
                     | Change::Rollback(_)
-            )
+            ) || matches!(change, Change::PutRecord(record) if record.is_replica_state())
         })
     }
 

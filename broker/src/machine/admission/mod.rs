@@ -11,7 +11,6 @@
 mod blocked_sends;
 mod dedup;
 mod duplicate_ids;
-mod held_inputs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,10 +20,9 @@ use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Timestamp};
 
 use blocked_sends::BlockedSends;
-pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Resource, SendRequest};
+pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Origin, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
-pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey};
-pub(crate) use held_inputs::HeldInputs;
+pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey, Persistence, RecoveredId};
 
 use super::ids::{ConnectionKey, RequestId};
 
@@ -36,6 +34,7 @@ pub(crate) enum Limit {
     DestinationLength(u64),
     /// The sender's share of a nearly full store, in bytes.
     StoreShare(u64),
+    StoreFull,
 }
 
 /// The progress and findings of a *review*, which tries to admit the first send of each lane that waits for memory.
@@ -55,7 +54,7 @@ pub(crate) struct Shortage {
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
     /// The arrival number and size of each blocked send that has first claim on broker-wide memory as it is freed.
-    /// Newer sends can use only reserved memory.
+    /// Newer sends can use only the overdraft and their share.
     pub(crate) claims: BTreeMap<u64, u64>,
     /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
     /// holds the send's arrival sequence number and the limit that blocked the send.
@@ -216,19 +215,7 @@ impl Admission {
 
     /// Returns the sequence numbers (`SendRequest::number`) of a connection's blocked sends.
     pub(crate) fn blocked_from(&self, connection: ConnectionKey) -> BTreeSet<u64> {
-        self.sends_from(connection).collect()
-    }
-
-    /// Like [`Self::blocked_from`], in no particular order.
-    pub(crate) fn sends_from(&self, connection: ConnectionKey) -> impl Iterator<Item = u64> {
-        self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection))
-    }
-
-    /// Returns a blocked send of `connection` that is the newest of its producer. Cancelling in this order leaves no gap
-    /// among the sends that are admitted in the meantime.
-    pub(crate) fn last_send_from(&self, connection: ConnectionKey) -> Option<u64> {
-        let waits_for_store = self.for_store.for_connection(connection).next_back();
-        waits_for_store.or_else(|| self.for_memory.for_connection(connection).next_back())
+        self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection)).collect()
     }
 
     /// Returns the arrival number of the oldest blocked send to a temporary destination.

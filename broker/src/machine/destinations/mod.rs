@@ -3,9 +3,9 @@
 mod bindings;
 mod durable;
 mod publications;
-mod reaper;
 mod registry;
 mod renames;
+mod replays;
 mod retained;
 mod routing;
 mod selection;
@@ -14,7 +14,7 @@ mod topic;
 
 pub(crate) use durable::DurableSubscriptions;
 pub(crate) use publications::{Publication, Publications};
-pub(crate) use reaper::Reaper;
-pub(crate) use registry::{Destinations, QueueSearch};
+pub(crate) use registry::Destinations;
 pub(crate) use renames::Swap;
-pub(crate) use retained::{Replay, ReplayBatch, RetainedMessages};
+pub(crate) use replays::{Replay, ReplayWrite, Replays};
+pub(crate) use retained::{ReplayBatch, RetainedIds, RetainedMessages};

@@ -14,7 +14,7 @@ use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, 
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
-use crate::machine::admission::{Claim, DuplicateKey};
+use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin, Persistence};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -89,8 +89,8 @@ impl Machine {
     }
 
     fn close_by_operator(&mut self, request: RequestId, connection: ConnectionKey) {
-        if self.evict_connection(connection, &Cause::failure("an operator closed the consumer's connection"))
-        {
+        let cause = Cause::failure("an operator closed the consumer's connection");
+        if self.evict_connection(connection, &cause, ProviderError::ConnectionLost) {
             self.transfers.count(request, |counts| counts.done += 1);
         }
     }
@@ -125,9 +125,7 @@ impl Machine {
             {
                 job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.wall());
             }
-            if !self.has_space_for_copy(&message) {
-                // Free memory for the caller's next attempt.
-                self.spill_excess(Some(message.size() as u64));
+            if !self.admit_copy(&destination, &message) {
                 break;
             }
             let message = self.cache.insert(message, target);
@@ -151,18 +149,17 @@ impl Machine {
         let now = self.context.now();
         let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) else {
             if let Some(key) = key {
-                self.remember_duplicate_id(key, now, None);
+                self.remember_duplicate_id(key, now, false);
             }
             return self.complete_import(request, routed);
         };
         let mut operations = vec![append];
         if let Some(key) = &key {
-            let record = self.cache.next_id();
-            operations.extend(key.to_record(record, self.context.wall(), None));
-            self.duplicate_ids.claim(key.clone(), Claim::Import, Some(record));
+            operations.push(self.duplicate_ids.next_record(key, self.context.wall(), None));
+            self.duplicate_ids.claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
         let duplicate_key = key.map(Box::new);
-        self.writes.record_transfer(operations, OnStored::Import { request, routed, duplicate_key });
+        self.writes.push_transfer(operations, OnStored::Import { request, routed, duplicate_key });
     }
 
     /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
@@ -216,7 +213,9 @@ impl Machine {
         edited: Arc<Message>,
     ) -> Result<(), ProviderError> {
         self.check_send_cost(&edited)?;
-        if !self.has_space_for_copy(&edited) {
+        if let Some(holder) = self.queue_of(&source).map(|queue| queue.destination().clone())
+            && !self.admit_copy(&holder, &edited)
+        {
             self.transfers.count(request, |counts| (counts.matched, counts.rejected_full) = (1, 1));
             return Ok(());
         }
@@ -293,37 +292,38 @@ impl Machine {
         if retry_queue.is_none() && !destination.is_some_and(has_recipients) {
             return self.transfers.count(request, |counts| counts.without_destination += 1);
         }
+        let (message, ticket) = (Arc::new(message), self.ticket_of(at));
         let (source, reason) = match action {
-            AdminAction::Copy(_) if self.has_space_for_copy(&message) => (None, EnqueueReason::Copied),
+            AdminAction::Copy(to) if self.admit_copy(to, &message) => (None, EnqueueReason::Copied),
             AdminAction::Copy(_) => return self.transfers.count(request, |counts| counts.rejected_full += 1),
             _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
         };
         let removal = source.as_ref().and_then(|source| source.store_operation());
         let routed = match retry_queue {
-            Some(queue) => Some(self.route(Arc::new(message), queue, NO_CONNECTION)),
-            None => self.route_send(Arc::new(message), NO_CONNECTION),
+            Some(queue) => Some(self.route(message, queue, NO_CONNECTION)),
+            None => self.route_send(message, NO_CONNECTION),
         };
-        let Some(routed) = routed.expected() else { return };
+        let Some(mut routed) = routed.expected() else { return };
+        if source.is_some() {
+            self.charge(ticket, &mut routed);
+        }
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
-            self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });
+            self.writes.push_transfer(operations, OnStored::AdminTransfer { request, routed, source });
         } else {
             // The target destination does not store the message, so enqueue it there before removing the
             // original from the store.
             self.complete_admin_transfer(request, routed, source);
             if let Some(removal) = removal {
-                self.writes.record(removal);
+                self.writes.push(removal);
             }
         }
     }
 
-    fn has_space_for_copy(&mut self, message: &Message) -> bool {
-        if self.is_store_full_for(NO_CONNECTION, message) {
-            return false;
-        }
-        let size = message.size() as u64;
-        self.page_out_for(size);
-        self.cache.fits(size)
+    /// Admits an operator's message for `destination`. It uses nobody's share, so its ticket is empty.
+    fn admit_copy(&mut self, destination: &Destination, message: &Arc<Message>) -> bool {
+        let demand = Demand::internal(destination.clone(), Arc::clone(message), None, Origin::Operator);
+        self.admit_internal(&demand).is_ok()
     }
 
     pub(super) fn complete_admin_transfer(

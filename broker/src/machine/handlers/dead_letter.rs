@@ -9,14 +9,14 @@ use corriere_core::provider::{Cause, Confirmation, ProviderError};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 use corriere_store::{EnqueueReason, RemoveReason};
 
-use crate::machine::budget::{COPY_COST, MESSAGE_COST, TIMER_COST};
+use crate::machine::budget::{COPY_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, Position, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
-use crate::machine::timers::Timer;
+use crate::machine::tasks::Task;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 
 impl Machine {
@@ -72,7 +72,7 @@ impl Machine {
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
         let dlq = match failure {
             Some(_) => queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate),
-            None => queue.policy().expiry_queue(&origin, entry.message().is_persistent()),
+            None => queue.expiry_queue(&origin, entry.message().is_persistent()),
         };
         let Some(dlq) = dlq else {
             let reason = match failure {
@@ -95,7 +95,7 @@ impl Machine {
         message.headers_mut().expiration =
             queue.policy().dead_letter_expiration.map(|time| self.context.wall().saturating_add(time));
         let is_stored = queue.stores(entry.message());
-        let store_charge = queue.store_charge(at.position).cloned();
+        let ticket = self.ticket_of(at);
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
         message.headers_mut().destination = Some(dlq);
         let reason = if failure.is_some() { RemoveReason::DeadLettered } else { RemoveReason::Expired };
@@ -106,23 +106,23 @@ impl Machine {
             self.delete(at, reason);
             None
         };
-        self.context.budget().charge_settlement(COPY_COST + message.header_size() as u64);
         let message = Arc::new(message);
         if failure.is_some() {
             self.context.effects().dead_letters.push(Arc::clone(&message));
         }
-        let routed = RoutedMessage { store_charge, ..self.route(message, target, NO_CONNECTION) };
+        let mut routed = self.route(message, target, NO_CONNECTION);
+        self.charge(ticket, &mut routed);
         self.store_dead_letter(routed, source);
     }
 
-    pub(super) fn store_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
+    fn store_dead_letter(&mut self, routed: RoutedMessage, source: Option<Box<RemovedEntry>>) {
         let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None)
         else {
             debug_assert!(source.is_none(), "the dead letter of a stored message must be stored");
             return self.complete_transfer(routed, source);
         };
         let operations = source.iter().filter_map(|it| it.store_operation()).chain([append]).collect();
-        self.writes.record_transfer(operations, OnStored::DeadLetter { routed, source });
+        self.writes.push_transfer(operations, OnStored::DeadLetter { routed, source });
     }
 
     /// Starts moving a message by removing it from its source queue. Returns the removed entry, which is
@@ -197,7 +197,7 @@ impl Machine {
             }
         }
         if self.transfers.is_retrying() {
-            self.timers.postpone(Timer::ResumeDeadLetters);
+            self.tasks.push(Task::RetryDeadLetters);
         }
     }
 
@@ -269,27 +269,13 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.forget_store_sequence();
         self.context.schedule_queue(queue);
-        self.transfers.restored.insert(key, Position::MIN);
-        self.resume_restored(key);
-    }
-
-    /// Continues [`Self::resume_queue`] until the step's budget is spent.
-    pub(super) fn resume_restored(&mut self, key: QueueKey) {
-        let Some(mut from) = self.transfers.restored.remove(&key) else { return };
+        let mut from = Position::MIN;
         while let Some((position, entry)) =
             self.destinations.backlog(key).and_then(|it| it.next_resident(from))
         {
-            if self.context.budget().is_spent() {
-                self.transfers.restored.insert(key, position);
-                return self.timers.postpone(Timer::ResumeRestored(key));
-            }
             from = position.successor();
             let is_expired = entry.message().is_expired(self.context.wall());
-            let header_size = entry.body().map_or(0, |it| it.header_size());
-            self.context.budget().charge(MESSAGE_COST);
-            if self.resume_dead_letter(key.at(position)) {
-                self.context.budget().charge(TIMER_COST + COPY_COST + header_size as u64);
-            } else if is_expired {
+            if !self.resume_dead_letter(key.at(position)) && is_expired {
                 self.on_expiry(key.at(position));
             }
         }

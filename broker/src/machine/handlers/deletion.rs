@@ -13,7 +13,7 @@ use corriere_store::{StoreOperation, SubscriptionName};
 use super::routing::check_physical;
 use crate::internal;
 use crate::machine::errors::{Expected, invalid_destination};
-use crate::machine::ids::{RequestId, Target};
+use crate::machine::ids::{QueueKey, RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -54,8 +54,9 @@ impl Machine {
             return Err(invalid_destination(destination, reason));
         }
         self.remove_destination(destination);
-        self.retained.clear(destination);
-        self.remove_dropped_retained();
+        if let Some(deletion) = self.retained.clear(destination) {
+            self.writes.push(deletion);
+        }
         Ok(())
     }
 
@@ -81,13 +82,9 @@ impl Machine {
     fn remove_destination(&mut self, destination: &Destination) {
         match self.destinations.find(destination) {
             Some(Target::Queue(key)) => {
-                self.remove_queue_state(key);
+                self.delete_queue_settings(key);
                 self.delete_queue(key, DiscardReason::DestinationDeleted);
-                self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
-                if self.destinations.config().virtual_topic(destination).is_some() {
-                    let binding = SubscriptionName::for_virtual_queue(destination);
-                    self.writes.record(StoreOperation::RemoveSubscription(binding));
-                }
+                self.writes.push(StoreOperation::RemoveQueue(destination.clone()));
             }
             Some(topic) => {
                 let names: Vec<_> =
@@ -105,13 +102,13 @@ impl Machine {
         for queue in self.durables.remove(&name) {
             self.delete_queue(queue, DiscardReason::SubscriptionDeleted);
         }
-        self.writes.record(StoreOperation::RemoveSubscription(name));
+        self.writes.push(StoreOperation::RemoveSubscription(name));
     }
 
     pub(super) fn store_offline_since(&mut self, subscription: SubscriptionName, since: Option<Timestamp>) {
         if self.durables.set_offline_since(&subscription, since) {
             let since = since.map(|time| self.context.moment().to_wall(time));
-            self.writes.record(StoreOperation::SubscriptionOffline { subscription, since });
+            self.writes.push(StoreOperation::SubscriptionOffline { subscription, since });
         }
     }
 
@@ -172,5 +169,17 @@ impl Machine {
             }
         }
         count
+    }
+
+    /// Deletes a queue and discards all of its messages, including those in flight.
+    pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
+        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
+        self.report_discards_from(key, reason, pending);
+        if !self.forget_mailbox(key) {
+            self.advise_subscription_deleted(key);
+        }
+        if let Some(backlog) = self.destinations.delete_queue(key).expected() {
+            self.free_backlog(key, backlog);
+        }
     }
 }

@@ -1,71 +1,66 @@
 //! Producer flow control: blocks sends while memory or the store is full.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
-use corriere_core::{Destination, Message};
 
+use super::limits::usable_part;
 use super::transaction::rolled_back;
 use crate::internal::public_name;
-use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
+use crate::machine::accounts::Ticket;
+use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Origin, Resource, SendRequest};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, Target, TransactionKey};
-use crate::machine::settlements::Task;
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
+use crate::policy::FullPolicy;
 
 /// How many of the destinations with the highest memory usage are listed in a memory-limit error.
 const REPORTED_DESTINATIONS: usize = 3;
 
+/// The review of blocked sends stops at `1 / REVIEW_DIVISOR` of the budget, because every client's commands restart it
+/// and need the rest for their dispatch.
+const REVIEW_DIVISOR: u64 = 8;
+
 impl Machine {
-    /// Returns the resource that a new send must wait for, if any.
-    pub(super) fn missing_resource(&mut self, request: &SendRequest, send: &SendMessage) -> Option<Resource> {
+    /// Admits a new send unless it would overtake a blocked one. Otherwise returns the resource that it must wait for.
+    pub(super) fn admit_send(
+        &mut self,
+        request: &SendRequest,
+        send: &SendMessage,
+    ) -> Result<Ticket, Resource> {
         if self.admission.is_producer_blocked(request, Resource::Store)
             || self.is_store_full_for(request.connection, &send.message)
         {
-            return Some(Resource::Store);
+            return Err(Resource::Store);
         }
-        if self.must_wait_for_memory(request, send) {
-            return Some(Resource::Memory);
+        if self.is_unconstrained(send.message.size() as u64) {
+            return Ok(Ticket::default());
         }
-        None
-    }
-
-    pub(super) fn is_store_full_for(&self, sender: ConnectionKey, message: &Message) -> bool {
-        self.admission.store_full_reason().is_some() && self.needs_store(sender, message)
-    }
-
-    /// Tries to make room for a new send by paging out messages, or by dropping messages if the destination's
-    /// policy allows. Returns `true` if the send must still block.
-    fn must_wait_for_memory(&mut self, request: &SendRequest, send: &SendMessage) -> bool {
-        if self.admission.memory_waiters().is_empty()
-            && !self.destinations.has_send_limits()
-            && !self.store_shares.is_enforced()
-            && self.cache.fits(send.message.size() as u64)
-        {
-            return false;
-        }
-        let Some(demand) = self.demand(request, send) else { return false };
+        let Some(demand) = self.demand(request, send) else { return Ok(Ticket::default()) };
         if self.admission.is_producer_blocked(request, Resource::Memory)
             || self.admission.memory_waiters().contains_lane(&self.lane(request, &demand))
         {
-            return true;
+            return Err(Resource::Memory);
         }
         let is_memory_claimed = self.admission.shortage().claim_before(request.number).is_some();
-        self.reached_limit(&demand, is_memory_claimed).is_some_and(|limit| !self.evict_for(&demand, limit))
+        match self.admit(&demand, is_memory_claimed) {
+            Ok(ticket) => Ok(ticket),
+            Err(limit) => self.evict_for(&demand, limit).ok_or(Resource::Memory),
+        }
     }
 
     fn demand(&self, request: &SendRequest, send: &SendMessage) -> Option<Demand> {
+        let is_from_handler = self.clients.session_has_unacked(request.producer_key());
         Some(Demand {
             destination: send.message.headers().destination.clone().expected()?,
             message: Arc::clone(&send.message),
             size: send.message.size() as u64,
-            is_from_handler: self.clients.session_has_unacked(request.producer_key()),
-            user: self.clients.allowance_user(request.connection),
-            needs_store_share: self.store_shares.is_enforced()
-                && self.needs_store(request.connection, &send.message),
+            origin: if is_from_handler { Origin::Handler } else { Origin::Producer },
+            sender: request.connection,
+            user: self.clients.user(request.connection),
         })
     }
 
@@ -74,7 +69,7 @@ impl Machine {
     /// A send from a message handler uses its producer's private lane, so that it is not stuck behind other
     /// producers. An oversized send also uses the private lane, so that it does not hold up other producers.
     fn lane(&self, request: &SendRequest, demand: &Demand) -> Lane {
-        if demand.is_from_handler || demand.size > self.cache.shared_limit() {
+        if demand.origin == Origin::Handler || demand.size > self.cache.shared_limit() {
             Lane::Producer(request.producer_key())
         } else {
             Lane::Destination(demand.destination.clone(), demand.user.clone())
@@ -115,32 +110,33 @@ impl Machine {
 
     /// Admits blocked sends in order while the store and memory have space.
     pub(super) fn admit_blocked_sends(&mut self) {
-        if self.timers.is_postponed(Timer::ResumeStoreSpace) {
+        if self.tasks.contains(Task::UnblockFromStore) {
             return;
         }
         loop {
-            while let Some(blocked) = self.pop_memory_waiter() {
-                self.admit(blocked);
-            }
-            if self.context.budget().is_spent() && self.admission.next_store_waiter().is_some() {
-                return self.timers.postpone(Timer::ResumeStoreSpace);
+            while let Some((blocked, ticket)) = self.pop_memory_waiter() {
+                self.accept_blocked(blocked, ticket);
             }
             let Some(blocked) = self.admission.pop_store_waiter() else { return };
             self.charge_store_check(&blocked.send.message);
             if self.find_original(blocked.request.connection, &blocked.send.message).is_some() {
-                self.admit(blocked);
+                // A duplicate takes no space.
+                self.accept_blocked(blocked, Ticket::default());
             } else {
                 self.wait_for_memory(blocked);
+            }
+            if self.context.budget().is_spent() && self.admission.next_store_waiter().is_some() {
+                return self.tasks.push(Task::UnblockFromStore);
             }
         }
     }
 
     /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each [`Lane`] is
     /// considered. Records in the `Shortage` why the older ones do not fit.
-    fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
+    fn pop_memory_waiter(&mut self) -> Option<(BlockedSend, Ticket)> {
         if self.admission.memory_waiters().is_empty()
-            || self.timers.is_postponed(Timer::ResumeAdmission)
-            || self.timers.is_postponed(Timer::ResumeStoreFull)
+            || self.tasks.contains(Task::Admit)
+            || self.tasks.contains(Task::BlockOnStore)
             || !self.admission.shortage().begin_review(self.cache.used())
         {
             return None;
@@ -150,21 +146,24 @@ impl Machine {
             let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else { break };
             let (number, demand) = (blocked.request.number, blocked.demand.clone());
             let claims_memory = matches!(lane, Lane::Destination(..));
-            if self.context.budget().is_spent_for_admission() {
+            if self.context.budget().is_part_spent(REVIEW_DIVISOR) {
                 self.admission.shortage().interrupt_review(self.cache.used());
-                self.timers.postpone(Timer::ResumeAdmission);
+                self.tasks.push(Task::Admit);
                 return None;
             }
-            self.context.budget().charge_admission(ADMISSION_COST);
+            self.context.budget().charge(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
-            let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
+            let limit = match self.admit(&demand, is_memory_claimed) {
                 // An older send that is leaving the store's wait queue goes first.
-                if self.admission.next_store_waiter().is_some_and(|older| older < number) {
+                Ok(_) if self.admission.next_store_waiter().is_some_and(|older| older < number) => {
                     self.admission.recheck();
                     return None;
                 }
-                return self.admission.remove(number);
+                Ok(ticket) => return Some((self.admission.remove(number)?, ticket)),
+                Err(limit) => limit,
             };
+            // One expensive send must not take the budget from the dispatch that would make room for it.
+            self.context.budget().cap_at_part(REVIEW_DIVISOR);
             let shortage = self.admission.shortage();
             if limit == Limit::BrokerMemory {
                 if claims_memory {
@@ -177,85 +176,19 @@ impl Machine {
         }
         // The next review waits for a later step, so that the findings of this one are acted on first.
         if self.admission.shortage().end_review(self.cache.used()) {
-            self.timers.postpone(Timer::ResumeAdmission);
+            self.tasks.push(Task::Admit);
         }
         None
     }
 
-    pub(super) fn admit(&mut self, blocked: BlockedSend) {
-        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
-            return;
-        }
+    fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
         let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
-            self.accept_original(blocked.request, blocked.send);
+            self.accept_original(blocked.request, blocked.send, ticket);
         }
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);
         }
-    }
-
-    /// Returns the transaction that has given up `blocked`, if [`Self::cancel_sends`] has not reached the send yet.
-    pub(super) fn given_up_by(&self, blocked: &BlockedSend) -> Option<TransactionKey> {
-        let key = blocked.transaction()?;
-        let transaction = self.transactions.get(&key);
-        transaction.is_none_or(|it| !it.blocked_sends().contains(&blocked.request.number)).then_some(key)
-    }
-
-    /// Fails a send that its transaction has given up, without affecting a new transaction with the same id.
-    fn reject_if_given_up(&mut self, blocked: &BlockedSend) -> bool {
-        let Some(key) = self.given_up_by(blocked) else { return false };
-        self.unblock(blocked);
-        self.confirm(
-            blocked.request.id,
-            Err(rolled_back(&key, &"it ended while the send was blocked".into())),
-        );
-        true
-    }
-
-    /// Fails a send whose temporary destination has been deleted, if [`Self::fail_sends_to`] has not reached it yet.
-    fn reject_if_deleted(&mut self, blocked: &BlockedSend) -> bool {
-        let Err(error) = self.destinations.temporaries().check_exists(Some(&blocked.demand.destination))
-        else {
-            return false;
-        };
-        self.confirm(blocked.request.id, Err(error));
-        if let Some(transaction) = self.unblock(blocked) {
-            self.advance_transaction(&transaction);
-        }
-        true
-    }
-
-    /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
-    /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
-    fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
-        self.timers.remove(blocked.request.deadline, Timer::SendTimeout(blocked.request.number));
-        let key = blocked.transaction()?;
-        self.transactions.get_mut(&key)?.remove_blocked_send(blocked.request.number).then_some(key)
-    }
-
-    /// Fails the blocked sends that a transaction has given up. Returns the task that continues if the budget is spent.
-    pub(super) fn cancel_sends(&mut self, mut numbers: BTreeSet<u64>, error: ProviderError) -> Option<Task> {
-        while let Some(number) = numbers.pop_first() {
-            self.context.budget().charge_settlement(ADMISSION_COST);
-            self.cancel_blocked_send(number, error.clone());
-            if !numbers.is_empty() && self.context.budget().is_spent_for_settlement() {
-                return Some(Task::CancelSends { numbers, error: Box::new(error) });
-            }
-        }
-        None
-    }
-
-    /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's
-    /// transaction, if any. Does not mark that transaction rollback-only.
-    pub(super) fn cancel_blocked_send(
-        &mut self,
-        number: u64,
-        error: ProviderError,
-    ) -> Option<TransactionKey> {
-        let blocked = self.admission.remove(number)?;
-        self.confirm(blocked.request.id, Err(error));
-        self.unblock(&blocked)
     }
 
     /// Fails a blocked send, either because the send timed out or because its destination is configured to
@@ -264,10 +197,7 @@ impl Machine {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
-        self.context.budget().charge_admission(ADMISSION_COST);
-        if self.reject_if_given_up(&blocked) || self.reject_if_deleted(&blocked) {
-            return;
-        }
+        self.context.budget().charge(ADMISSION_COST);
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
     }
@@ -284,7 +214,7 @@ impl Machine {
         let message_id = headers.message_id.as_ref().map_or_else(String::new, ToString::to_string);
         let destination = public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
-        let error = match (resource, self.reached_limit(&blocked.demand, true)) {
+        let error = match (resource, self.admit(&blocked.demand, true).err()) {
             (Resource::Store, _) => {
                 let reason = self
                     .admission
@@ -307,7 +237,7 @@ impl Machine {
                 }
             }
             (Resource::Memory, _) => {
-                self.context.budget().charge_admission(VISIT_COST * self.cache.target_count());
+                self.context.budget().charge(VISIT_COST * self.cache.target_count());
                 let holders =
                     self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(|(target, bytes)| {
                         Some(MemoryHolder::new(self.destinations.name(target)?.to_string(), bytes))
@@ -334,7 +264,7 @@ impl Machine {
         {
             let (request, message) = (blocked.request, Arc::clone(&blocked.send.message));
             if self.context.budget().is_spent() {
-                return self.timers.postpone(Timer::ResumeStoreFull);
+                return self.tasks.push(Task::BlockOnStore);
             }
             self.admission.next_to_move = request.number + 1;
             self.charge_store_check(&message);
@@ -345,19 +275,6 @@ impl Machine {
                 self.wait_for_store(blocked);
             }
         }
-    }
-
-    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
-    fn charge_store_check(&mut self, message: &Message) {
-        let Some(to) = &message.headers().destination else { return };
-        let cost_of = |recipient: Destination| match self.destinations.find(&recipient) {
-            Some(Target::Topic(topic)) => {
-                ADMISSION_COST + self.destinations.durable_cost(topic, message.header_size())
-            }
-            _ => ADMISSION_COST,
-        };
-        let cost: u64 = self.destinations.recipients(to).map(cost_of).sum();
-        self.context.budget().charge(cost);
     }
 
     /// Blocks a send that the store rejected for lack of space, so that the send is retried later. The send
@@ -392,5 +309,103 @@ impl Machine {
         if !self.writes.has_appends_in_flight() && self.admission.try_resume() {
             self.context.effects().resume_appends = true;
         }
+    }
+
+    /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on the policy,
+    /// the broker rejects the send, drops a queued message or emits a warning.
+    ///
+    /// Returns `true` if the caller should try again to admit the blocked sends.
+    pub(super) fn apply_full_policies(&mut self) -> bool {
+        while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
+            // While a review is interrupted, its findings outlive the sends that are cancelled.
+            let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
+            // Sends that return from the store's wait queue can be older, and must not be overtaken.
+            if self.admission.follows_waiter(&blocked.request) {
+                self.admission.recheck();
+                continue;
+            }
+            let whole = blocked.demand.clone();
+            let demand = self.deciding_demand(&whole);
+            let policy = self.due_policy(&demand, limit);
+            // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
+            // Nor to the claim of a send that now fits, and that the next review admits.
+            let claim = self.admission.shortage().claim_before(number);
+            let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
+            if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
+                && (self.tasks.contains(Task::Admit) || self.tasks.contains(Task::UnblockFromStore))
+                && self.admit(&whole, is_memory_claimed).err() != Some(limit)
+            {
+                self.admission.recheck();
+                continue;
+            }
+            match policy {
+                None => {}
+                Some(FullPolicy::Fail) => {
+                    self.warn_full(&demand.destination, limit, "rejecting sends");
+                    // A listener would retry a full destination forever, although this transaction can never fit.
+                    match self.oversized_transaction(number, &demand, limit, FullPolicy::Fail) {
+                        Some(error) => self.reject_blocked_send(number, &error),
+                        None => self.fail_blocked_send(number),
+                    }
+                    return true;
+                }
+                Some(policy) => {
+                    if policy == FullPolicy::DropOldest
+                        && let Some(ticket) = self.evict_for(&whole, limit)
+                    {
+                        if let Some(blocked) = self.admission.remove(number) {
+                            self.accept_blocked(blocked, ticket);
+                        }
+                        return true;
+                    }
+                    if let Some(error) = self.oversized_transaction(number, &demand, limit, FullPolicy::Block)
+                    {
+                        self.warn_full(&demand.destination, limit, "rejecting a transaction");
+                        self.reject_blocked_send(number, &error);
+                        return true;
+                    }
+                    self.warn_full(&demand.destination, limit, "producer blocked");
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then pointless,
+    /// because the transaction releases nothing before its commit, which waits for the send.
+    fn oversized_transaction(
+        &self,
+        number: u64,
+        demand: &Demand,
+        limit: Limit,
+        policy: FullPolicy,
+    ) -> Option<ProviderError> {
+        let (blocked, _) = self.admission.memory_waiters().get(number)?;
+        let key = blocked.transaction()?;
+        let sends = self.transactions.get(&key)?.sends();
+        let target = self.destinations.find(&demand.destination);
+        let allowed = |limit| usable_part(limit, demand, policy);
+        // Topic messages can leave memory once a later step has chosen their subscribers.
+        let is_binding = self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
+        let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
+        let is_filled = match limit {
+            Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
+            Limit::StoreShare(_) | Limit::StoreFull => false,
+            _ if can_free_memory => false,
+            Limit::DestinationMemory(limit) => sends.holds_bytes_for(target?, allowed(limit)),
+            Limit::BrokerMemory => {
+                sends.bytes() > 0 && sends.bytes() + demand.size > self.cache.shared_limit()
+            }
+        };
+        if !is_filled {
+            return None;
+        }
+        let (to, reached) = (public_name(&demand.destination), self.describe_limit(limit));
+        let mut reason =
+            format!("its sends to {to} do not fit: {reached}; commit more often or raise the limit");
+        if self.pager.spills().is_none() && !matches!(limit, Limit::DestinationLength(_)) {
+            reason.push_str(", or set `broker.data_directory`");
+        }
+        Some(rolled_back(&key, &reason.as_str().into()))
     }
 }

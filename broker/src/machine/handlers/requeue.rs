@@ -1,11 +1,11 @@
-//! Handlers that requeue messages, remove messages and delete queues.
+//! Handlers that requeue and remove messages.
 
 use std::sync::Arc;
 
-use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
-use corriere_store::{DeliveryState, RemoveReason, StoreOperation};
+use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_store::{Hold, RemoveReason, StoreOperation};
 
-use crate::machine::budget::{SETTLE_COST, TIMER_COST};
+use crate::machine::budget::TIMER_COST;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -63,25 +63,16 @@ impl Machine {
 
     /// Requeues the messages that a consumer prefetched but never passed to the application. A message that
     /// was being redelivered to this consumer stays reserved for the consumer.
-    ///
-    /// Covers the deliveries after `after`, up to and including `last`. If the budget is spent first, returns the
-    /// delivery after which to continue.
-    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey, after: u64, last: u64) -> Option<u64> {
-        let mut previous = after;
+    pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
+        let mut previous = 0;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched(previous, last)
+            && let Some((number, at)) = consumer.next_prefetched(previous)
         {
-            if self.context.budget().is_spent_for_settlement() {
-                return Some(previous);
-            }
-            self.context.budget().charge_settlement(SETTLE_COST);
             previous = number;
-            let Some(at) = at else { continue };
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);
         }
-        None
     }
 
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
@@ -159,9 +150,9 @@ impl Machine {
         let Some(entry) = queue.stored_entry(at.position) else { return };
         let mut state = entry.delivery_state(self.context.moment());
         if queue.backlog().is_superseded(at.position) {
-            state.not_before = Some(DeliveryState::SUPERSEDED);
+            state.hold = Some(Hold::Superseded);
         }
-        self.writes.record(StoreOperation::DeliveryState { stored: entry.message().id(), state });
+        self.writes.push(StoreOperation::DeliveryState { stored: entry.message().id(), state });
     }
 
     /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock the
@@ -177,7 +168,7 @@ impl Machine {
     pub(super) fn delete(&mut self, at: EntryKey, reason: RemoveReason) {
         let Some(removed) = self.remove_entry(at, reason) else { return };
         if let Some(operation) = removed.store_operation() {
-            self.writes.record(operation);
+            self.writes.push(operation);
         }
         removed.entry.release(&mut self.cache);
     }
@@ -209,27 +200,38 @@ impl Machine {
         })
     }
 
-    /// Deletes a queue and discards all of its messages, including those in flight.
-    pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
-        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
-        self.report_discards_from(key, reason, pending);
-        if !self.forget_mailbox(key) {
-            self.advise_subscription_deleted(key);
-        }
-        if let Some(backlog) = self.destinations.delete_queue(key).expected() {
-            self.reap(key, backlog);
-        }
-    }
-
-    pub(super) fn reap(&mut self, key: QueueKey, backlog: Backlog) {
+    /// Frees the entries that a discarded backlog has in memory. Its paged-out part costs nothing.
+    pub(super) fn free_backlog(&mut self, key: QueueKey, mut backlog: Backlog) {
         backlog.pages().cancel_timer(key, &mut self.timers);
-        if self.reaper.add(key, backlog) {
-            self.run_reaper();
+        while let Some((position, entry)) = backlog.pop() {
+            entry.cancel_timers(key.at(position), &mut self.timers, self.context.now());
+            entry.release(&mut self.cache);
         }
     }
 
-    pub(super) fn run_reaper(&mut self) {
-        let now = self.context.now();
-        self.reaper.run(&mut self.cache, &mut self.timers, self.context.budget(), now);
+    /// Deletes a message and reports it.
+    pub(super) fn discard(&mut self, at: EntryKey, reason: DiscardReason) {
+        self.report_discards_from(at.queue, reason, 1);
+        let removal = match reason {
+            DiscardReason::Expired => RemoveReason::Expired,
+            DiscardReason::Purged => RemoveReason::Purged,
+            _ => RemoveReason::Discarded,
+        };
+        self.delete(at, removal);
+    }
+
+    /// Clears the stored "dispatched" bit of a message that never reached the application, so that crash
+    /// recovery does not flag the message as redelivered.
+    ///
+    /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
+    /// recovery may need the bit to restore it.
+    pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
+        if let Some(queue) = self.destinations.queue(at.queue)
+            && let Some(entry) = queue.stored_entry(at.position)
+            && entry.delivery_count() == 1
+        {
+            self.marks.set(entry.message().id(), false);
+            self.marks.hold(consumer);
+        }
     }
 }

@@ -15,23 +15,23 @@ use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
 use corriere_store::{
-    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
-    StoredId,
+    DeliveryState, EnqueueReason, Recipient, RemoveReason, ScanRange, StoreOperation, StoredId,
 };
 
-use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
-use crate::machine::admission::{Demand, Limit};
+use crate::machine::accounts::Ticket;
+use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{COPY_COST, CRON_COST, MAX_ATOMIC_COST};
-use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
-use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
+use crate::machine::queue::{EntryState, JobIds, Queue};
 use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
+use crate::schedule_guard::ScheduleGuard;
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
@@ -40,11 +40,6 @@ const FULL_POLL_MILLIS: u64 = 50;
 /// The delay before retrying a scheduled delivery whose store write failed, or that exceeds its owner's share of the
 /// store.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
-/// each job could need a separate store read if the jobs were not sent in order of delivery time.
-const LOOKAHEAD: Duration = Duration::from_secs(60);
-/// The minimum number of overdue jobs that one read of an index page puts into memory.
-const MIN_JOBS_PER_SCAN: usize = 16;
 
 impl Machine {
     /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
@@ -97,39 +92,6 @@ impl Machine {
         Some(ids.candidates(key).filter_map(describe).collect())
     }
 
-    /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
-    pub(super) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
-        if let Some(ids) = self.destinations.queue_mut(page.queue).and_then(Queue::job_ids_mut)
-            && ids.mark_read(page.position)
-        {
-            for (sequence, job) in jobs {
-                ids.insert(job.group.unwrap_or(0), page.position.with_sequence(*sequence));
-            }
-        }
-    }
-
-    /// Removes the jobs that should stay unloaded from `jobs`, the contents of a page, and returns them.
-    ///
-    /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again when they have
-    /// been delivered. This merges any number of pages in order of delivery time, in bounded memory.
-    pub(super) fn split_off_distant_jobs(
-        &self,
-        key: QueueKey,
-        jobs: &mut Vec<(u64, RecoveredMessage)>,
-    ) -> Vec<(u64, RecoveredMessage)> {
-        let (Some(horizon), Some(backlog)) = (self.job_horizon(key), self.destinations.backlog(key)) else {
-            return Vec::new();
-        };
-        let mut distant: Vec<_> = jobs.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect();
-        let limit = self.resident_job_limit() as usize;
-        let share = (limit / backlog.pages().keys().len().max(1)).max(MIN_JOBS_PER_SCAN);
-        if backlog.due_jobs().len() > limit / 8 && jobs.len() > share {
-            jobs.select_nth_unstable_by_key(share, |(sequence, job)| (job.expiration, *sequence));
-            distant.extend(jobs.drain(share..));
-        }
-        distant
-    }
-
     /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
     /// a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
@@ -138,7 +100,7 @@ impl Machine {
             queue.usage().consumers() > 0
                 || queue.backlog().is_reading()
                 || self.timers.is_holding_back(self.context.wall())
-                || self.timers.is_postponed(Timer::ResumeDispatch(queue.key()))
+                || self.tasks.contains(Task::Dispatch(queue.key()))
         })
     }
 
@@ -166,51 +128,10 @@ impl Machine {
         Ok(())
     }
 
-    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
-    /// `waiting`. Returns `false` if the entry is not a job.
-    pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
-        let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
-        let Some(queue) = queue else { return false };
-        if let Some(entry) = queue.backlog().get(at.position).filter(|entry| entry.state() == waiting) {
-            let (due, firings) = (entry.job_time(), entry.firings());
-            queue.backlog_mut().update_job(at.position, EntryState::Due, due, firings);
-            self.pager.mark_idle(at);
-            self.context.schedule_queue(queue);
-        }
-        true
-    }
-
-    /// Returns the time up to which scheduled messages count as due soon: the current time plus `LOOKAHEAD`.
-    /// Returns `None` unless the queue is an internal queue of scheduled messages.
-    fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
-        let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
-        is_job_queue.then(|| self.context.wall().saturating_add(LOOKAHEAD))
-    }
-
-    /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
-    pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
-        let Some(horizon) = self.job_horizon(at.queue) else { return false };
-        self.destinations.backlog(at.queue).is_some_and(|backlog| {
-            backlog.len() - backlog.pages().count() < self.resident_job_limit()
-                && backlog.get(at.position).is_some_and(|entry| entry.job_time() <= horizon)
-        })
-    }
-
-    /// Returns how many of a queue's scheduled messages may be in memory before the broker stops loading more
-    /// from the store.
-    fn resident_job_limit(&self) -> u64 {
-        (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
-    }
-
     /// Delivers a job queue's due messages in order of delivery time. Runs again whenever a store read or
     /// write for the queue completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         let now = self.context.now();
-        if self.records.loading().is_some() {
-            // The queue is scheduled again when the filters of the mailboxes are known.
-            return;
-        }
-        let mut suspended = 0;
         while let Some(queue) = self.destinations.queue(key)
             && queue.usage().consumers() < MAX_FIRINGS as u64
         {
@@ -233,18 +154,16 @@ impl Machine {
                 return self.load_due_jobs(key);
             };
             // A timer that is being held back may belong to an earlier job.
-            if self.context.budget().is_spent() || self.timers.is_holding_back(due) {
-                return self.timers.postpone(Timer::ResumeDispatch(key));
+            let is_held_back = self.tasks.contains(Task::FireTimers) && self.timers.is_holding_back(due);
+            if self.context.budget().is_spent() || is_held_back {
+                return self.tasks.push(Task::Dispatch(key));
             }
             if self.suspend_if_denied(key.at(position), &job, target) {
-                suspended += 1;
-                if suspended == MAX_JOBS_PER_STEP {
-                    return self.timers.insert(now.saturating_add(STEP_INTERVAL), Timer::ResumeDispatch(key));
-                }
+                self.context.budget().charge(COPY_COST);
             } else if !self.fire(key.at(position), &job, target) {
                 // Rounding lets repeated attempts share one timer.
                 let retry = Timestamp((now.0 + 1).next_multiple_of(FULL_POLL_MILLIS));
-                return self.timers.insert(retry, Timer::ResumeDispatch(key));
+                return self.timers.insert(retry, Timer::RetryDispatch(key));
             }
         }
     }
@@ -286,27 +205,27 @@ impl Machine {
             return false;
         }
         // The last delivery replaces its job in the store, but each earlier one is a further message.
-        let needs_store_share =
-            next.is_some() && self.store_shares.is_enforced() && self.needs_store(NO_CONNECTION, &message);
-        if needs_store_share
-            && let Some(share) =
-                self.store_shares.exceeded(job::owner(job), message.size() as u64 + ENTRY_BYTES)
-        {
-            self.warn_full(target, Limit::StoreShare(share), "scheduled messages are waiting");
-            // The job steps aside, because the jobs behind it may belong to other users.
-            self.postpone_job(at, now.saturating_add(RETRY_DELAY), 0);
-            return true;
-        }
-        if !self.make_space_for_firing(&message, target, next.is_none()) {
-            return false;
-        }
+        let origin = if next.is_some() { Origin::Producer } else { Origin::Due };
+        let demand = Demand::internal(target.clone(), Arc::clone(&message), job::owner(job), origin);
+        let ticket = match self.admit_internal(&demand) {
+            Ok(ticket) if next.is_some() => ticket,
+            Ok(ticket) => {
+                let owed = self.ticket_of(at);
+                Ticket { memory: ticket.memory.or(owed.memory), ..owed }
+            }
+            Err(limit) => {
+                self.warn_waiting(&demand, limit, "scheduled messages are waiting");
+                // The jobs behind this one may belong to other users, or need no space in the store.
+                let steps_aside = matches!(limit, Limit::StoreShare(_) | Limit::StoreFull);
+                if steps_aside {
+                    self.postpone_job(at, now.saturating_add(RETRY_DELAY), 0);
+                }
+                return steps_aside;
+            }
+        };
         let mut routed = self.route_send(message, NO_CONNECTION);
         match &mut routed {
-            Some(routed) if needs_store_share => self.charge_store_share(job::owner(job), routed),
-            Some(routed) if next.is_none() => routed.set_store_charge(
-                self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)),
-            ),
-            Some(_) => {}
+            Some(routed) => self.charge(ticket, routed),
             None => {
                 self.report_discard(target, DiscardReason::TemporaryDeleted);
                 next = None;
@@ -338,39 +257,8 @@ impl Machine {
         let _usage =
             self.destinations.queue(at.queue).map(|queue| queue.usage().add_consumer()).unwrap_or_default();
         let firing = Firing { job: at, routed, next, newest_subscription, _usage };
-        self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
+        self.writes.push_transfer(operations, OnStored::Firing(Box::new(firing)));
         true
-    }
-
-    /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
-    /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
-    pub(super) fn make_space_for_firing(
-        &mut self,
-        message: &Arc<Message>,
-        target: &Destination,
-        is_last: bool,
-    ) -> bool {
-        let demand = Demand {
-            destination: target.clone(),
-            message: Arc::clone(message),
-            size: message.size() as u64,
-            is_from_handler: false,
-            user: None,
-            needs_store_share: false,
-        };
-        match self.reached_limit(&demand, false) {
-            None => true,
-            // Without paging, only a job's last firing frees the memory of the job.
-            Some(Limit::BrokerMemory) if is_last && !self.pager.is_enabled() => true,
-            Some(limit) if self.evict_for(&demand, limit) => true,
-            Some(limit) => {
-                self.spill_excess(Some(demand.size));
-                if self.due_policy(&demand, limit).is_some() {
-                    self.warn_full(target, limit, "scheduled messages are waiting");
-                }
-                false
-            }
-        }
     }
 
     pub(super) fn on_firing_stored(&mut self, firing: Firing, is_stored: bool) {
@@ -388,9 +276,9 @@ impl Machine {
             removed.entry.release(&mut self.cache);
         }
         if let Some(routed) = routed {
-            self.scheduler.set_subscription_limit(newest_subscription);
+            self.publications.set_subscription_limit(newest_subscription);
             self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
-            self.scheduler.set_subscription_limit(None);
+            self.publications.set_subscription_limit(None);
         }
     }
 
@@ -404,6 +292,40 @@ impl Machine {
             backlog.update_job(at.position, EntryState::Delayed, until, firings);
             self.timers.insert(until, Timer::Job(at));
             self.pager.mark_idle(at);
+        }
+    }
+
+    /// Returns the user whose permission the messages that `connection` schedules will need.
+    pub(super) fn schedule_owner(&self, connection: ConnectionKey) -> Option<&str> {
+        self.destinations.config().schedule_guard.as_ref()?;
+        Some(self.clients.peer(connection)?.verified_user.as_deref().unwrap_or(ScheduleGuard::ANONYMOUS))
+    }
+
+    /// Sets a due job aside if its owner may not send to `target`. Returns whether it has done so.
+    fn suspend_if_denied(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
+        let Some(guard) = &self.destinations.config().schedule_guard else { return false };
+        let Some(owner) = job::owner(job).filter(|owner| !guard.permits(owner, target)) else { return false };
+        let Some(backlog) = self.destinations.backlog_mut(at.queue).expected() else { return false };
+        // The job has no timer, so only `review_suspended_jobs` can wake it.
+        backlog.set_state(at.position, EntryState::Delayed);
+        self.pager.mark_idle(at);
+        self.scheduler.suspended().insert(at, owner.into());
+        true
+    }
+
+    /// Resumes those of the next suspended jobs whose owner is permitted again.
+    pub(super) fn review_suspended_jobs(&mut self) {
+        let Some(guard) = self.destinations.config().schedule_guard.clone() else { return };
+        while let Some((at, owner)) = self.scheduler.suspended().next_to_review() {
+            let target = self.destinations.queue(at.queue).and_then(|it| it.policy().job_target.as_ref());
+            if target.is_none_or(|target| guard.permits(&owner, target)) {
+                self.scheduler.suspended().remove(at);
+                self.wake_job(at, EntryState::Delayed);
+            }
+            self.context.budget().charge(COPY_COST);
+            if self.context.budget().is_spent() {
+                return self.tasks.push(Task::ReviewSuspendedJobs);
+            }
         }
     }
 }

@@ -7,27 +7,26 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::provider::{
-    Cause, Confirmation, ListedSubscription, ProviderError, Subscribe, SubscriptionKind,
-};
-use corriere_core::{Destination, DiscardReason};
-use corriere_store::{StoreOperation, SubscriptionName};
+use corriere_core::provider::{Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::quota::Resource;
+use corriere_core::{Destination, DiscardReason, Selector, SessionId};
+use corriere_store::{StoreError, StoreOperation, SubscriptionName};
 
-use crate::machine::clients::Consumer;
+use super::routing::check_physical;
+use crate::machine::clients::{Browser, Consumer};
 use crate::machine::continuation::OnStored;
-use crate::machine::destinations::QueueSearch;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
-use crate::machine::settlements::Task;
+use crate::machine::records::QueueSetting;
 use crate::machine::state::Machine;
 
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
 
 impl Machine {
     /// Opens a consumer. The reply to `request` is deferred until the messages that are already available
-    /// have been dispatched to the new consumer. A wildcard that needs several steps to find its queues is confirmed
-    /// once it has found them.
+    /// have been dispatched to the new consumer.
     pub(super) fn open_consumer(
         &mut self,
         connection: ConnectionKey,
@@ -48,11 +47,8 @@ impl Machine {
             SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
-        let (matched, rest) = if destination.is_topic() {
-            (BTreeSet::new(), None)
-        } else {
-            self.destinations.search_queues(destination, &QueueSearch::default(), self.context.budget())
-        };
+        self.check_search_cost(destination)?;
+        let matched = self.destinations.matching_queues(destination);
         let matches = matched.len().max(usize::from(self.destinations.find(destination).is_some()));
         let charge = self.charge_consumer(connection, subscribe, matches)?;
         let queues = match durable_name {
@@ -69,12 +65,7 @@ impl Machine {
             self.attach(key, queue);
         }
         self.inherit_delays(key, destination);
-        if let Some(search) = rest {
-            self.postpone_task(connection, Task::Attach { key, search });
-            let mark = self.writes.mark();
-            self.confirm_when_settled(connection, request, mark);
-            self.store_attached_queues(connection);
-        } else if !subscribe.kind.is_durable() {
+        if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
                 self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
             } else {
@@ -83,49 +74,6 @@ impl Machine {
         }
         self.apply_default_prefetch(key);
         Ok(())
-    }
-
-    /// Attaches a new wildcard consumer to more of the existing queues. If the budget is spent first, returns where to
-    /// continue. If the queues exceed its quota, closes the consumer and fails its request.
-    pub(super) fn continue_attaching(
-        &mut self,
-        key: ConsumerKey,
-        search: &QueueSearch,
-    ) -> Option<QueueSearch> {
-        let consumer = self.clients.consumer(key).expected()?;
-        if consumer.is_closed() {
-            return None;
-        }
-        let (mut queues, rest) =
-            self.destinations.search_queues(consumer.destination(), search, self.context.budget());
-        queues.retain(|queue| !consumer.receives_from(*queue));
-        if let Err(error) = self.charge_matches(key, queues.len()) {
-            self.abort_consumer(key, &Cause::failure(error.to_string()));
-            self.settlements.open(key.0).error = Some(error);
-            return None;
-        }
-        for queue in queues {
-            self.attach(key, queue);
-        }
-        self.schedule_consumer(key);
-        rest
-    }
-
-    /// Stores the selectors that the new wildcard consumer of `connection` has added in this step, and makes its request
-    /// wait for that. After a crash, the queues would otherwise leave out the messages of a confirmed consumer.
-    pub(super) fn store_attached_queues(&mut self, connection: ConnectionKey) {
-        if self.bind_new_queues()
-            && let Some(request) = self.settlements.open(connection).request
-        {
-            self.writes.hold(request, 1);
-            self.writes.on_complete(OnStored::ConsumerAttached(request));
-        }
-    }
-
-    pub(super) fn on_attached_queues_stored(&mut self, request: RequestId) {
-        if let Some(result) = self.writes.count_down(request, None) {
-            self.confirm(request, result.map(|()| Confirmation::Done));
-        }
     }
 
     /// Attaches the consumer `key` to `queue`, and schedules dispatch if necessary.
@@ -241,7 +189,7 @@ impl Machine {
                     self.destinations.set_charge(Target::Queue(queue), charge);
                 }
                 let (subscription, topic) = (name.clone(), topic.clone());
-                self.writes.record(StoreOperation::CreateSubscription {
+                self.writes.push(StoreOperation::CreateSubscription {
                     subscription,
                     topic,
                     no_local,
@@ -354,6 +302,82 @@ impl Machine {
             self.durables.public_name(name),
             format!("{holder}, which has not settled {} of its messages", queue.stats().in_flight),
         ))
+    }
+
+    /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
+    fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
+        let consumers = self.destinations.bound_consumers(name);
+        let sponsored = match self.destinations.queue(queue).and_then(|it| it.usage().charge()) {
+            Some(charge) => self.sponsored(charge.account(), consumers.clone()),
+            None => BTreeSet::new(),
+        };
+        for key in consumers {
+            if !sponsored.contains(&key)
+                && let Err(error) = self.try_charge_match(key, queue)
+            {
+                // A consumer that stayed open without the new queue would miss messages unnoticed.
+                let cause = Cause::failure(error.to_string());
+                let event = Event::SubscriptionEnded { subscription: key.1, error };
+                self.context.effects().notifications.push((key.0, event));
+                self.abort_consumer(key, &cause);
+            } else {
+                self.attach(key, queue);
+            }
+        }
+    }
+
+    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
+    /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
+    ///
+    /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
+    /// must also survive a restart, so it has a setting.
+    pub(super) fn bind_new_queues(&mut self) -> bool {
+        let mut is_storing = false;
+        while let Some(key) = self.destinations.pop_new_queue() {
+            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
+            self.attach_wildcard_consumers(key, &queue);
+            if self.destinations.config().virtual_topic(&queue).is_some() {
+                let selection = self.destinations.stored_selection(&queue).unwrap_or_default();
+                self.put_queue_setting(key, QueueSetting::Virtual, &selection);
+                self.writes.on_complete(OnStored::VirtualQueue(queue));
+                is_storing = true;
+            }
+        }
+        is_storing
+    }
+
+    pub(super) fn on_virtual_queue_stored(&mut self, queue: Destination, outcome: &Result<(), StoreError>) {
+        if let Err(error) = outcome {
+            let text = format!("the queue will not survive a restart until it has stored a message: {error}");
+            self.warn(queue, None, text);
+        }
+    }
+
+    pub(super) fn open_browser(
+        &mut self,
+        key: ConsumerKey,
+        session: SessionId,
+        destination: &Destination,
+        selector: Option<Selector>,
+    ) -> Result<(), ProviderError> {
+        self.clients.check_unused(key)?;
+        check_physical(destination, "browsed")?;
+        if destination.is_topic() {
+            return Err(invalid_destination(destination, "only queues can be browsed"));
+        }
+        if destination.is_temporary() {
+            self.owned_temporary(key.0, destination)?;
+            self.check_temporary_browsers(destination)?;
+        }
+        let charge =
+            self.clients.charge(key.0, Resource::Consumers, footprint::of_selector(selector.as_ref()))?;
+        let queue = self.destinations.find_queue(destination);
+        self.clients.add_browser(key, Browser::new(key.1, session, queue, selector, charge))?;
+        match queue {
+            Some(_) => self.poll_browser(key),
+            None => self.context.effects().browse_ends.push(key),
+        }
+        Ok(())
     }
 }
 

@@ -40,6 +40,7 @@ use corriere_store::{
     ScanRange, SubscriptionName,
 };
 
+use super::accounts::Debit;
 use super::budget::WorkBudget;
 use super::cache::MessageRef;
 use super::errors::Expected;
@@ -77,6 +78,17 @@ pub(crate) enum Overflow {
     Length(u64),
 }
 
+/// The backlog below which a queue sheds no message, however large.
+const MIN_SHEDDING_BACKLOG: u64 = 16;
+
+/// The new messages that a subscription drops for a slow consumer instead of blocking their publishers, as MQTT's users
+/// expect. Such a subscription also deletes expired messages instead of dead-lettering them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shedding {
+    NonPersistent,
+    All,
+}
+
 #[derive(Debug)]
 pub(crate) struct Queue {
     key: QueueKey,
@@ -89,14 +101,18 @@ pub(crate) struct Queue {
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
     /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
-    store_charges: LookupMap<Position, Arc<Charge>>,
+    store_charges: LookupMap<Position, Arc<Debit>>,
     /// The sum of `store_charges`.
     charged_bytes: u64,
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
-    /// Whether the store may hold a placeholder subscription that describes this queue.
-    has_placeholder: bool,
+    /// Whether the store may hold settings of this queue.
+    has_settings: bool,
+    /// `None` unless the queue belongs to a mailbox or to a group of them.
+    shedding: Option<Shedding>,
+    /// The size of the non-persistent and of the persistent messages. It omits recovered ones.
+    backlog_bytes: [u64; 2],
     /// `None` while the queue has neither messages nor consumers.
     arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
@@ -139,7 +155,9 @@ impl Queue {
             charged_bytes: 0,
             usage: Usage::default(),
             is_closed: false,
-            has_placeholder: false,
+            has_settings: false,
+            shedding: None,
+            backlog_bytes: [0; 2],
             arrivals: None,
             last_store_sequence: Some(0),
             dispatcher: Dispatcher::default(),
@@ -228,7 +246,7 @@ impl Queue {
         }
     }
 
-    pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Charge>> {
+    pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Debit>> {
         self.store_charges.get(&position)
     }
 
@@ -237,7 +255,7 @@ impl Queue {
     }
 
     /// Keeps `charge` until the message at `position` is removed, if that message is stored.
-    pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Charge>) {
+    pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Debit>) {
         if self.stored_entry(position).is_some() {
             self.store_charges.insert(position, Arc::clone(charge));
             self.charged_bytes += charge.amount();
@@ -315,12 +333,46 @@ impl Queue {
         self.dispatcher.is_paused()
     }
 
-    pub(crate) fn has_placeholder(&self) -> bool {
-        self.has_placeholder
+    /// Keeps a quota charge for as long as the newest message stays. Only scheduled messages have one.
+    pub(crate) fn charge_newest(&mut self, charge: Charge) {
+        if let Some(jobs) = self.job_ids_mut() {
+            jobs.charge_newest(charge);
+        }
     }
 
-    pub(crate) fn note_placeholder(&mut self) {
-        self.has_placeholder = true;
+    pub(crate) fn set_shedding(&mut self, shedding: Shedding) {
+        self.shedding = Some(shedding);
+    }
+
+    /// Returns whether the queue drops `message` because it already has `max_bytes` of messages that it could drop.
+    pub(crate) fn sheds(&self, message: &MessageRef, max_bytes: u64) -> bool {
+        let [non_persistent, persistent] = self.backlog_bytes;
+        let bytes = match self.shedding {
+            Some(Shedding::All) => non_persistent + persistent,
+            Some(Shedding::NonPersistent) if !message.is_persistent() => non_persistent,
+            _ => return false,
+        };
+        bytes >= max_bytes && self.backlog.len() >= MIN_SHEDDING_BACKLOG
+    }
+
+    fn backlog_bytes_for(&mut self, message: &MessageRef) -> &mut u64 {
+        &mut self.backlog_bytes[usize::from(message.is_persistent())]
+    }
+
+    /// Returns the queue for an expired message from `source`, or `None` to discard the message.
+    pub(crate) fn expiry_queue(&self, source: &Destination, is_persistent: bool) -> Option<Destination> {
+        if self.shedding.is_some() && !self.policy().has_expiry_queue() {
+            return None;
+        }
+        self.policy().expiry_queue(source, is_persistent)
+    }
+
+    pub(crate) fn has_settings(&self) -> bool {
+        self.has_settings
+    }
+
+    pub(crate) fn note_setting(&mut self) {
+        self.has_settings = true;
     }
 
     /// Returns when the oldest message arrived, or `None` if the queue is empty.
@@ -385,6 +437,7 @@ impl Queue {
             }
             EnqueueReason::MovedIn | EnqueueReason::Copied => self.stats.moved_in += 1,
         }
+        *self.backlog_bytes_for(&message) += message.size();
         let mut entry = Entry::new(message);
         // Stored messages are enqueued in the order in which the store numbers them.
         if self.stores(entry.message())
@@ -510,6 +563,8 @@ impl Queue {
     pub(crate) fn remove(&mut self, position: Position, reason: RemoveReason) -> Option<Entry> {
         let entry = self.backlog.remove(position)?;
         self.counters(&entry, reason).for_each(|counter| *counter += 1);
+        let bytes = self.backlog_bytes_for(entry.message());
+        *bytes = bytes.saturating_sub(entry.message().size());
         if let Some(ids) = &mut self.job_ids {
             ids.remove(entry.message().job_key(), position);
         }
@@ -527,6 +582,7 @@ impl Queue {
     /// emptied, and these allocations add up to several times the size of the queue.
     pub(crate) fn shrink_if_empty(&mut self) {
         if self.backlog.len() == 0 {
+            self.backlog_bytes = [0; 2];
             let has_consumers = self.dispatcher.consumers().next().is_some();
             self.backlog.shrink(has_consumers);
             self.dispatcher.shrink();
@@ -540,6 +596,7 @@ impl Queue {
     /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its redelivery delay.
     pub(crate) fn restore(&mut self, position: Position, mut entry: Entry, reason: RemoveReason) {
         self.counters(&entry, reason).for_each(|counter| *counter -= 1);
+        *self.backlog_bytes_for(entry.message()) += entry.message().size();
         if reason != RemoveReason::MovedOut {
             entry.not_before = Timestamp(0);
         }
