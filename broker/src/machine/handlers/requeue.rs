@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{Hold, RemoveReason, StoreOperation};
 
 use crate::machine::budget::TIMER_COST;
