@@ -62,7 +62,9 @@ impl Worker {
         pipeline.state.lock().index.buffer.revision = lease.revision;
         let requests = async {
             let recovered = recover(Reader::new(pipeline, source, READ_TIMEOUT)).await?;
-            _ = opened.take().map(|opened| opened.send(Ok((Arc::clone(pipeline), recovered))));
+            if let Some(opened) = opened.take() {
+                _ = opened.send(Ok((Arc::clone(pipeline), recovered)));
+            }
             Reader::new(pipeline, source, READ_TIMEOUT).run().await?;
             pipeline.drain().await
         };
