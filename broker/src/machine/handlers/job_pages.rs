@@ -7,7 +7,6 @@ use corriere_store::RecoveredMessage;
 
 use crate::machine::ids::{EntryKey, QueueKey};
 use crate::machine::queue::{MAX_PAGE_SPAN, Queue};
-use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 
 /// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use corriere_core::message::FORWARDED_FROM;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason, Message, Value};
-use corriere_store::producers::sender;
 
 use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::cache::{MessageRef, RoutedMessage};

@@ -355,7 +355,9 @@ impl Backlog {
             index.remove(position);
         }
         self.update_evictable(position);
-        entry.group_hold().into_iter().for_each(|hold| self.groups.remove_hold(hold));
+        if let Some(hold) = entry.group_hold() {
+            self.groups.remove_hold(hold);
+        }
         self.paged_out -= u64::from(entry.is_paged_out());
         if take(&mut entry.is_loading) {
             self.loading -= 1;
@@ -430,8 +432,12 @@ impl Backlog {
         let previous_hold = entry.group_hold();
         let (previous, not_before) = (replace(&mut entry.state, state), entry.not_before);
         // Add before removing, so that the group is not released in between.
-        entry.group_hold().into_iter().for_each(|hold| self.groups.add_hold(hold));
-        previous_hold.into_iter().for_each(|hold| self.groups.remove_hold(hold));
+        if let Some(hold) = entry.group_hold() {
+            self.groups.add_hold(hold);
+        }
+        if let Some(hold) = previous_hold {
+            self.groups.remove_hold(hold);
+        }
         self.unindex(position, previous, not_before);
         self.update_evictable(position);
         match state {

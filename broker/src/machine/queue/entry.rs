@@ -8,7 +8,7 @@ use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
 use corriere_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 
-use super::groups::{GroupKey, Hold};
+use super::groups::{GroupHold, GroupKey};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::ids::{EntryKey, Target};
 use crate::machine::timers::{Timer, Timers};
@@ -158,10 +158,10 @@ impl Entry {
 
     /// If this message prevents its message group from being reassigned to another consumer, returns the
     /// group and the reason. Otherwise returns `None`.
-    pub(super) fn group_hold(&self) -> Option<(GroupKey, Hold)> {
+    pub(super) fn group_hold(&self) -> Option<(GroupKey, GroupHold)> {
         self.group.zip(match self.state {
-            EntryState::InFlight | EntryState::Reserved => Some(Hold::Unsettled),
-            EntryState::Delayed if !self.is_parked() => Some(Hold::Delayed),
+            EntryState::InFlight | EntryState::Reserved => Some(GroupHold::Unsettled),
+            EntryState::Delayed if !self.is_parked() => Some(GroupHold::Delayed),
             _ => None,
         })
     }

@@ -31,7 +31,7 @@ pub(super) enum Access {
 /// The reason why a message group must stay with its current consumer: one of its messages is unsettled or
 /// delayed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Hold {
+pub(super) enum GroupHold {
     /// The message is in flight or reserved for redelivery.
     Unsettled,
     Delayed,
@@ -71,10 +71,10 @@ impl Group {
         self.unsettled == 0 && self.delayed == 0
     }
 
-    fn count(&mut self, hold: Hold) -> &mut u64 {
+    fn count(&mut self, hold: GroupHold) -> &mut u64 {
         match hold {
-            Hold::Unsettled => &mut self.unsettled,
-            Hold::Delayed => &mut self.delayed,
+            GroupHold::Unsettled => &mut self.unsettled,
+            GroupHold::Delayed => &mut self.delayed,
         }
     }
 }
@@ -166,11 +166,11 @@ impl Groups {
         }
     }
 
-    pub(super) fn add_hold(&mut self, (key, hold): (GroupKey, Hold)) {
+    pub(super) fn add_hold(&mut self, (key, hold): (GroupKey, GroupHold)) {
         *self.groups.entry(key).or_default().count(hold) += 1;
     }
 
-    pub(super) fn remove_hold(&mut self, (key, hold): (GroupKey, Hold)) {
+    pub(super) fn remove_hold(&mut self, (key, hold): (GroupKey, GroupHold)) {
         self.update(key, |group| *group.count(hold) -= 1);
     }
 

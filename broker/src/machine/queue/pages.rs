@@ -191,7 +191,9 @@ impl Pages {
     }
 
     pub(crate) fn cancel_timer(&self, queue: QueueKey, timers: &mut Timers) {
-        self.timer.into_iter().for_each(|due| timers.remove(due, Timer::PageExpiry(queue)));
+        if let Some(due) = self.timer {
+            timers.remove(due, Timer::PageExpiry(queue));
+        }
     }
 
     /// Adds the recovered messages described by `summary` to the page at `key`. Their store sequence numbers
