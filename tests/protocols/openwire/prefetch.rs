@@ -158,7 +158,8 @@ async fn prefetch_settings_of_a_corriere_client_are_passed_to_the_provider() {
     assert!(subscribe.is_default_credit);
     assert_eq!(subscribe.credit, Credit::Window { prefetch: 1_000, extension: Some(5) });
     mock.take_commands();
-    peer.request(info(&peer, 4, Some(2), false)).await;
+    let change = ConsumerInfo { destination: None, ..info(&peer, 4, Some(2), false) };
+    peer.request(change.clone()).await;
     let commands = std::mem::take(&mut *mock.commands.lock().unwrap());
     let [Command::SetPrefetch { subscription, prefetch: 4, extension: Some(2) }] = commands.as_slice() else {
         panic!("{commands:?}")
@@ -169,4 +170,9 @@ async fn prefetch_settings_of_a_corriere_client_are_passed_to_the_provider() {
     mock.notify(Event::SlowConsumer { subscription, destination, unacknowledged: 15 });
     let notice = next_control(&mut peer).await;
     assert_eq!((notice.stop, notice.prefetch, notice.close), (true, 15, false));
+
+    peer.request(Peer::remove_info(change.consumer_id.clone(), -1)).await;
+    mock.take_commands();
+    peer.request(change).await;
+    assert!(mock.commands.lock().unwrap().is_empty(), "a late change must not reopen the consumer");
 }

@@ -15,7 +15,7 @@
 //! | `TransactionRolledBackException` that starts with `resources exhausted: ` | A full destination, a full broker or a quota has caused the rollback. |
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
-//! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
+//! | `ConsumerInfo` without a destination | Updates a consumer's prefetch and prefetch extension. Ignored if it is closed. |
 //! | `RemoveSubscriptionInfo` with the client id `@shared` | Deletes a shared durable subscription. |
 //! | `BrokerInfo` with `network_connection` | Requests the durable subscriptions. Any number of `BrokerSubscriptionInfo` commands precede the response. They include the consumer queues of virtual topics, and omit the requester's own client id. |
 //! | `ConsumerControl` with a prefetch | The broker has changed the consumer's prefetch. |

@@ -31,10 +31,10 @@ impl State {
         }
         if dialect.has_consumer_extensions() {
             let extensions = ConsumerExtensions { extension, ..ConsumerExtensions::default() };
+            // Without a destination, this cannot reopen a consumer that either side has closed meanwhile.
             let info = ConsumerInfo {
                 response_required: true,
                 consumer_id,
-                destination,
                 prefetch_size: size,
                 additional_predicate: Some(extensions.to_structure()),
                 ..ConsumerInfo::default()
@@ -184,6 +184,7 @@ mod tests {
             panic!("expected ConsumerInfo")
         };
         assert_eq!((&info.consumer_id, info.prefetch_size), (&consumer, 4));
+        assert_eq!(info.destination, None, "a change must not look like a new consumer");
         let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
         assert_eq!(extensions.extension, Some(2));
     }

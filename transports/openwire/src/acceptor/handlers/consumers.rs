@@ -70,10 +70,7 @@ impl Connection {
         let known = self.consumers.get(&key).copied().filter(|number| state.consumers.contains_key(number));
         let exists = known.is_some() || state.advisory_consumers.contains(id);
         drop(state);
-        if let Some(known) = known
-            && self.dialect.has_consumer_extensions()
-            && !info.browser
-        {
+        if self.dialect.has_consumer_extensions() && info.destination.is_none() {
             return self.set_prefetch(known, &info, responder);
         }
         if exists {

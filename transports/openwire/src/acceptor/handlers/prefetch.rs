@@ -66,15 +66,16 @@ impl Connection {
         }
     }
 
-    /// Handles a repeated `ConsumerInfo`, which a Corriere client sends to change the prefetch.
+    /// Handles a `ConsumerInfo` without a destination, which a Corriere client sends to change the prefetch.
+    /// `subscription` is `None` if the consumer has been closed meanwhile.
     pub(crate) fn set_prefetch(
         &mut self,
-        subscription: SubscriptionId,
+        subscription: Option<SubscriptionId>,
         info: &wire::ConsumerInfo,
         responder: Responder,
     ) -> Result<(), Rejection> {
         let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref())?;
-        let Some(prefetch) = prefetch(info.prefetch_size) else {
+        let (Some(subscription), Some(prefetch)) = (subscription, prefetch(info.prefetch_size)) else {
             self.respond_ok(responder);
             return Ok(());
         };
