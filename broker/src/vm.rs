@@ -53,6 +53,7 @@ impl ProviderConnection for VmConnection {
             Capability::Selectors,
             Capability::MessageGroups,
             Capability::ExclusiveConsumers,
+            Capability::DurableAcknowledge,
             Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::Events,

@@ -60,6 +60,7 @@ fn name(kind: &AckKind) -> &'static str {
         AckKind::Delivered => "DELIVERED",
         AckKind::Poison { .. } => "POISON",
         AckKind::Standard => "STANDARD",
+        AckKind::Durable => "DURABLE",
         AckKind::Redelivered { .. } => "REDELIVERED",
         AckKind::Individual => "INDIVIDUAL",
         AckKind::Unmatched => "UNMATCHED",

@@ -496,7 +496,7 @@ fn ack_index(kind: &AckKind) -> usize {
     match kind {
         AckKind::Delivered => 0,
         AckKind::Poison { .. } => 1,
-        AckKind::Standard => 2,
+        AckKind::Standard | AckKind::Durable => 2,
         AckKind::Redelivered { .. } => 3,
         AckKind::Individual => 4,
         AckKind::Unmatched => 5,

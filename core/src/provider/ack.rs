@@ -38,6 +38,10 @@ pub enum AckKind {
     },
     /// Tells the broker that the messages were consumed and can be removed (OpenWire ack type 2).
     Standard,
+    /// Settles a single message like [`Self::Standard`], but completes only when the ack would survive a crash of
+    /// the broker's process. It cannot be transacted, and needs
+    /// [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
+    Durable,
     /// Releases the messages for redelivery (OpenWire ack type 3).
     ///
     /// The provider also requeues the subscription's prefetched messages and increments

@@ -50,6 +50,8 @@ pub enum Capability {
     AsyncSend,
     /// Consumers that receive all of a queue's messages while the others stand by.
     ExclusiveConsumers,
+    /// The broker can confirm that it has stored an acknowledgement.
+    DurableAcknowledge,
 }
 
 impl Capability {
@@ -59,6 +61,7 @@ impl Capability {
             Self::Scheduling => {
                 "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`"
             }
+            Self::DurableAcknowledge => "; call `acknowledge`, and make the handler idempotent",
             _ => "",
         }
     }
@@ -78,6 +81,7 @@ impl fmt::Display for Capability {
             Self::DurableSubscriptions => "durable subscriptions",
             Self::AsyncSend => "asynchronous sends",
             Self::ExclusiveConsumers => "exclusive consumers (`consumer.exclusive`)",
+            Self::DurableAcknowledge => "confirmed acknowledgements (`acknowledge_durably`)",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

@@ -39,6 +39,7 @@ features! {
     DuplicateIds, "Duplicate detection";
     Expiry, "Expiry";
     ExclusiveConsumers, "Exclusive consumers";
+    DurableAcks, "Confirmed acks (`acknowledge_durably`)";
     Browsers, "Queue browsers";
     JmsTypes, "Map and stream bodies, and typed properties";
     Xa, "XA transactions";

@@ -179,6 +179,18 @@ pub trait Receiver: Send + 'static {
         window: &mut Window<Self::Tag>,
     ) -> Result<(), ProviderError>;
 
+    /// Removes one consumed message, and waits until the broker has stored the acknowledgement. Returns `false` if
+    /// the broker did not confirm it, which fails the application's call but not the connection. Override this method
+    /// if the driver declares [`Capability::DurableAcknowledge`].
+    async fn acknowledge_durably(
+        &mut self,
+        tag: Self::Tag,
+        window: &mut Window<Self::Tag>,
+    ) -> Result<bool, ProviderError> {
+        self.acknowledge(vec![tag], window).await?;
+        Ok(false)
+    }
+
     /// Returns messages to the broker, oldest first, because no local consumer wants them. Their
     /// [`failures`](Incoming::failures) are up to date.
     async fn release(

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Command, Confirmation, Confirmer, Event, ProviderError, Receipt, Subscribe, SubscriptionKind,
+    Ack, AckKind, Command, Confirmation, Confirmer, Event, ProviderError, Receipt, Subscribe,
+    SubscriptionKind,
 };
 use corriere_core::{Destination, DiscardReason, SubscriptionId};
 use tokio::sync::mpsc;
@@ -218,6 +219,11 @@ impl<L: Link> Task<L> {
     }
 
     async fn execute(&mut self, (command, confirmer): (Command, Confirmer)) -> Result<(), ProviderError> {
+        if let Command::Acknowledge(ack) = &command
+            && ack.kind == AckKind::Durable
+        {
+            return self.acknowledge_durably(ack, confirmer).await;
+        }
         self.confirmers.push(confirmer);
         if matches!(command, Command::Drain { .. }) {
             self.settle().await?;
@@ -227,6 +233,25 @@ impl<L: Link> Task<L> {
             self.deliver();
         }
         self.window.apply(command, Instant::now());
+        Ok(())
+    }
+
+    async fn acknowledge_durably(&mut self, ack: &Ack, confirmer: Confirmer) -> Result<(), ProviderError> {
+        // The earlier acks go first. The receiver may revoke the message meanwhile.
+        self.settle().await?;
+        let tag = self.window.take_delivery(ack.subscription, ack.last);
+        self.window.dispatch(Instant::now());
+        if let Some(tag) = tag
+            && self.receiver.acknowledge_durably(tag, &mut self.window).await?
+        {
+            self.confirmers.push(confirmer);
+            return Ok(());
+        }
+        let destination = &self.config.subscription.destination;
+        let reason = format!(
+            "the acknowledgement of a message from `{destination}` was not confirmed, so it may be redelivered"
+        );
+        confirmer.confirm(Err(self.config.context.rejected(reason)));
         Ok(())
     }
 

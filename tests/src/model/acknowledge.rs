@@ -32,6 +32,7 @@ impl Model {
             ack.kind,
             AckKind::Delivered
                 | AckKind::Standard
+                | AckKind::Durable
                 | AckKind::Redelivered { .. }
                 | AckKind::Poison { .. }
                 | AckKind::Retained
@@ -46,7 +47,7 @@ impl Model {
         }
         match &ack.kind {
             AckKind::Delivered => {}
-            AckKind::Standard | AckKind::Individual | AckKind::Unmatched => {
+            AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
                 self.settle_range(&key, ack, transaction.as_ref());
             }
             // The remaining kinds report facts that a rollback cannot undo, so they apply immediately.

@@ -58,19 +58,21 @@ impl Machine {
         let range = ack.first..=ack.last;
         match &ack.kind {
             AckKind::Delivered => self.release_delivered(key, ack.last),
-            AckKind::Standard | AckKind::Individual | AckKind::Unmatched => match &ack.transaction {
-                Some(transaction) => {
-                    self.acknowledge_in_transaction(key, range, transaction);
-                    if matches!(ack.kind, AckKind::Individual)
-                        && let Some(consumer) = self.clients.consumer_mut(key).expected()
-                    {
-                        consumer.mark_delivered(ack.first, ack.last);
+            AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
+                match &ack.transaction {
+                    Some(transaction) => {
+                        self.acknowledge_in_transaction(key, range, transaction);
+                        if matches!(ack.kind, AckKind::Individual)
+                            && let Some(consumer) = self.clients.consumer_mut(key).expected()
+                        {
+                            consumer.mark_delivered(ack.first, ack.last);
+                        }
                     }
+                    None => self.settle_each(key, range, |machine, at| {
+                        machine.delete(at, RemoveReason::Acknowledged);
+                    }),
                 }
-                None => self.settle_each(key, range, |machine, at| {
-                    machine.delete(at, RemoveReason::Acknowledged);
-                }),
-            },
+            }
             AckKind::Poison { cause } => self.settle_each(key, range, |machine, at| {
                 if let Some(entry) = machine.destinations.entry_mut(at) {
                     entry.count_failure();
@@ -269,6 +271,7 @@ fn is_cumulative(kind: &AckKind) -> bool {
         kind,
         AckKind::Delivered
             | AckKind::Standard
+            | AckKind::Durable
             | AckKind::Poison { .. }
             | AckKind::Redelivered { .. }
             | AckKind::Retained

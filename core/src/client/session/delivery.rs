@@ -11,7 +11,7 @@ use crate::discard::DiscardReason;
 use crate::error::Error;
 use crate::id::SubscriptionId;
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, Dispatch};
+use crate::provider::{AckKind, Capability, Cause, Dispatch};
 
 /// A received message with methods to acknowledge or release it. Clones refer to the same delivery.
 ///
@@ -187,11 +187,10 @@ impl Delivery {
     /// }
     /// ```
     ///
-    /// On RabbitMQ, NATS and Kafka, this method does not wait for the broker, so a crash can still cause a redelivery.
-    ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed or transacted, or if the message is already
-    /// settled. Returns [`Error::Provider`] if the broker does not confirm the ack.
+    /// settled. Returns [`Error::Provider`] if the broker does not confirm the ack. On RabbitMQ, which never confirms
+    /// an ack, returns [`Error::Unsupported`] and leaves the message unsettled.
     pub async fn acknowledge_durably(&self) -> Result<(), Error> {
         const OPERATION: &str = "acknowledge_durably";
         let session = self.session.inner();
@@ -202,8 +201,11 @@ impl Delivery {
         if self.session.is_transacted() {
             return reject("the session is transacted; commit instead");
         }
+        if !self.session.connection().capabilities().has(Capability::DurableAcknowledge) {
+            return Err(Error::Unsupported(Capability::DurableAcknowledge));
+        }
         session.take_turn(OPERATION, HeldSends::Submit).await?;
-        let Some(receipt) = session.settle_one(self.subscription, self.number, self.ack_kind()) else {
+        let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable) else {
             return reject("the message is already settled; call this method instead of `acknowledge`");
         };
         receipt.await?;

@@ -65,6 +65,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(optional::repeated_duplicate_id_is_discarded, Some(Feature::DuplicateIds)),
     scenario!(optional::expired_message_is_not_delivered, Some(Feature::Expiry)),
     scenario!(optional::standby_takes_over_from_the_exclusive_consumer, Some(Feature::ExclusiveConsumers)),
+    scenario!(optional::durable_acknowledgement_removes_only_its_message, Some(Feature::DurableAcks)),
     scenario!(optional::browser_does_not_consume, Some(Feature::Browsers)),
     scenario!(optional::values_keep_their_types, Some(Feature::JmsTypes)),
     scenario!(optional::prepared_branch_commits, Some(Feature::Xa)),

@@ -96,6 +96,15 @@ pub(super) async fn standby_takes_over_from_the_exclusive_consumer(fixture: &Fix
     expect(&consumers[1 - active], &["e"]).await
 }
 
+pub(super) async fn durable_acknowledgement_removes_only_its_message(fixture: &Fixture) -> Outcome {
+    let (queue, consumer) = fixture.consume(Client, &["a", "b"]).await?;
+    expect(&consumer, &["a"]).await?;
+    let second = next(&consumer).await?;
+    second.acknowledge_durably().await?;
+    consumer.session().connection().close().await?;
+    fixture.expect_remaining(&queue, &["a"]).await
+}
+
 pub(super) async fn browser_does_not_consume(fixture: &Fixture) -> Outcome {
     let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
     send(&session, &queue, &["a"]).await?;

@@ -157,9 +157,14 @@ impl<T> Backlog<T> {
     }
 
     pub(super) fn finish(&mut self, entry: Entry<T>) {
-        if let Some(entry) = self.relocate(entry, Place::Outside) {
-            self.acks.push(entry.incoming.tag);
+        if let Some(tag) = self.remove(entry) {
+            self.acks.push(tag);
         }
+    }
+
+    /// Returns the tag of a settled entry, unless it has been revoked.
+    pub(super) fn remove(&mut self, entry: Entry<T>) -> Option<T> {
+        self.relocate(entry, Place::Outside).map(|entry| entry.incoming.tag)
     }
 
     /// Makes the messages ready whose redelivery is due.

@@ -199,6 +199,13 @@ impl<T> Window<T> {
         self.consumers.entry(subscription).and_modify(change);
     }
 
+    /// Removes one delivery, and returns its tag for the caller to acknowledge. Returns `None` if it has been revoked.
+    pub(crate) fn take_delivery(&mut self, subscription: SubscriptionId, number: u64) -> Option<T> {
+        let consumer = self.consumers.get_mut(&subscription)?;
+        consumer.mark_delivered(number);
+        self.backlog.remove(consumer.delivered.remove(&number)?)
+    }
+
     fn settle(&mut self, ack: &Ack, now: Instant) {
         let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
         consumer.mark_delivered(ack.last);
@@ -209,7 +216,11 @@ impl<T> Window<T> {
         let entries =
             consumer.delivered.extract_if(ack.first..=ack.last, |_, _| true).map(|(_, entry)| entry);
         match &ack.kind {
-            AckKind::Standard | AckKind::Individual | AckKind::Expired | AckKind::Unmatched => {
+            AckKind::Standard
+            | AckKind::Durable
+            | AckKind::Individual
+            | AckKind::Expired
+            | AckKind::Unmatched => {
                 for entry in entries {
                     self.backlog.finish(entry);
                 }

@@ -100,6 +100,16 @@ fn revoked_messages_are_neither_acknowledged_nor_redelivered() {
 }
 
 #[test]
+fn revoked_message_cannot_be_acknowledged_durably() {
+    let mut window = window(false);
+    push(&mut window, &["a1", "a2"]);
+    window.revoke(|tag| *tag == "a2");
+    assert_eq!(window.take_delivery(SubscriptionId(1), 1), Some("a1"));
+    assert_eq!(window.take_delivery(SubscriptionId(1), 2), None);
+    assert!(window.is_empty() && window.backlog.acks.is_empty());
+}
+
+#[test]
 fn delay_for_a_full_destination_ends_with_its_consumer() {
     let mut window = window(true);
     push(&mut window, &["a", "b"]);

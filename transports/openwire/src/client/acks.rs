@@ -36,7 +36,7 @@ impl State {
                 let kind = if kind == AckKind::Unmatched { AckType::Unmatched } else { AckType::Standard };
                 self.settle_in_transaction(id, first, last, transaction, kind)?
             }
-            AckKind::Standard | AckKind::Individual => {
+            AckKind::Standard | AckKind::Durable | AckKind::Individual => {
                 let ranges = self.subscription(id)?.settle(first, last);
                 self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), wants_response)
             }

@@ -51,6 +51,7 @@ impl Peer {
             Capability::Selectors,
             Capability::MessageGroups,
             Capability::ExclusiveConsumers,
+            Capability::DurableAcknowledge,
             Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::DurableSubscriptions,
