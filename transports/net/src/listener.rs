@@ -282,7 +282,7 @@ impl<P: Protocol> AcceptLoop<P> {
                 let socket =
                     if *is_negotiated { self.protocol.negotiate_tls(socket, peer).await? } else { socket };
                 // The box frees the handshake state, which would otherwise enlarge every connection's task.
-                match Box::pin(tls.accept(socket, *is_mutual)).await {
+                match Box::pin(tls.accept_among(self.network.strangers(), socket, *is_mutual)).await {
                     Ok(stream) => return Some(stream),
                     // Health checks connect and close without a handshake.
                     Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {

@@ -4,14 +4,14 @@
 //! of connections may. The oldest makes way for the next, so that stalled connections cannot keep a user out.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 /// The input beyond which a login is large.
@@ -22,7 +22,7 @@ const MAX_LARGE_LOGINS: usize = 512;
 #[derive(Debug, Default)]
 pub(crate) struct Strangers(Mutex<VecDeque<Weak<Stranger>>>);
 
-/// One connection, until it has logged in.
+/// One connection, during its TLS handshake or until it has logged in.
 #[derive(Debug)]
 pub(crate) struct Stranger {
     all: Arc<Strangers>,
@@ -54,7 +54,7 @@ impl Stranger {
         self.displacement.notified().await;
     }
 
-    pub(crate) fn count_input(self: &Arc<Self>, bytes: usize) {
+    fn count_input(self: &Arc<Self>, bytes: usize) {
         if self.has_logged_in() {
             return;
         }
@@ -74,25 +74,58 @@ impl Stranger {
     }
 }
 
-/// A reader whose input counts towards a [`Stranger`].
-pub(crate) struct Counted<R> {
-    pub(crate) reader: R,
+/// A socket whose input counts towards a [`Stranger`]. It lies below TLS and WebSocket, which buffer input too.
+#[derive(Debug)]
+pub(crate) struct Counted<S> {
+    pub(crate) socket: S,
     pub(crate) stranger: Option<Arc<Stranger>>,
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Counted<R> {
+impl<S> Counted<S> {
+    pub(crate) fn new(socket: S) -> Self {
+        Self { socket, stranger: None }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { reader, stranger } = self.get_mut();
+        let Self { socket, stranger } = self.get_mut();
         let before = buffer.filled().len();
-        let poll = Pin::new(reader).poll_read(cx, buffer);
+        let poll = Pin::new(socket).poll_read(cx, buffer);
         if let Some(stranger) = stranger {
             stranger.count_input(buffer.filled().len() - before);
         }
         poll
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
     }
 }
 

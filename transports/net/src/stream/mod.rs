@@ -34,45 +34,53 @@ pub struct Stream {
     transport: Transport,
     /// Bytes that were consumed during protocol detection. Reads return these bytes first.
     unread: Vec<u8>,
-    /// Counts the input of an accepted connection.
-    stranger: Option<Arc<Stranger>>,
 }
 
 #[derive(Debug)]
 enum Transport {
-    Tcp(TcpStream),
+    Tcp(Counted<TcpStream>),
     #[cfg(feature = "tls")]
-    Tls(Box<tokio_rustls::TlsStream<TcpStream>>),
+    Tls(Box<tokio_rustls::TlsStream<Counted<TcpStream>>>),
     #[cfg(feature = "websocket")]
     WebSocket(Box<Framed>),
     #[cfg(feature = "udp")]
-    Pipe(tokio::io::DuplexStream),
+    Pipe(Counted<tokio::io::DuplexStream>),
 }
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self { transport: Transport::Tcp(socket), unread: Vec::new(), stranger: None }
+        Self { transport: Transport::Tcp(Counted::new(socket)), unread: Vec::new() }
     }
 }
 
 impl Stream {
     pub(crate) fn count_input_for(&mut self, stranger: &Arc<Stranger>) {
-        self.stranger = Some(Arc::clone(stranger));
+        let stranger = Some(Arc::clone(stranger));
+        match &mut self.transport {
+            Transport::Tcp(tcp) => tcp.stranger = stranger,
+            #[cfg(feature = "tls")]
+            Transport::Tls(stream) => stream.get_mut().0.stranger = stranger,
+            // The stream within it was counted before the upgrade.
+            #[cfg(feature = "websocket")]
+            Transport::WebSocket(_) => {}
+            #[cfg(feature = "udp")]
+            Transport::Pipe(pipe) => pipe.stranger = stranger,
+        }
     }
 
     #[cfg(feature = "tls")]
-    pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
-        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new(), stranger: None }
+    pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<Counted<TcpStream>>>) -> Self {
+        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
     }
 
     #[cfg(feature = "websocket")]
     pub(crate) fn from_websocket(framed: Framed) -> Self {
-        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new(), stranger: None }
+        Self { transport: Transport::WebSocket(Box::new(framed)), unread: Vec::new() }
     }
 
     #[cfg(feature = "udp")]
     pub(crate) fn from_pipe(pipe: tokio::io::DuplexStream) -> Self {
-        Self { transport: Transport::Pipe(pipe), unread: Vec::new(), stranger: None }
+        Self { transport: Transport::Pipe(Counted::new(pipe)), unread: Vec::new() }
     }
 
     /// Returns whether the bytes travel in WebSocket messages.
@@ -112,9 +120,9 @@ impl Stream {
     /// Fails if the operating system rejects the option.
     pub fn set_nodelay(&self, no_delay: bool) -> io::Result<()> {
         match &self.transport {
-            Transport::Tcp(socket) => socket.set_nodelay(no_delay),
+            Transport::Tcp(tcp) => tcp.socket.set_nodelay(no_delay),
             #[cfg(feature = "tls")]
-            Transport::Tls(stream) => stream.get_ref().0.set_nodelay(no_delay),
+            Transport::Tls(stream) => stream.get_ref().0.socket.set_nodelay(no_delay),
             #[cfg(feature = "websocket")]
             Transport::WebSocket(framed) => framed.inner().set_nodelay(no_delay),
             #[cfg(feature = "udp")]
@@ -126,9 +134,9 @@ impl Stream {
     #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self.transport {
-            Transport::Tcp(socket) => {
-                let (reader, write) = socket.into_split();
-                let read = Counted { reader, stranger: self.stranger };
+            Transport::Tcp(Counted { socket, stranger }) => {
+                let (read, write) = socket.into_split();
+                let read = Counted { socket: read, stranger };
                 (Box::new(Cursor::new(self.unread).chain(read)), Box::new(write))
             }
             #[cfg(feature = "tls")]
@@ -165,14 +173,13 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { transport, unread, stranger } = self.get_mut();
+        let Self { transport, unread } = self.get_mut();
         if !unread.is_empty() {
             let rest = unread.split_off(unread.len().min(buffer.remaining()));
             buffer.put_slice(&std::mem::replace(unread, rest));
             return Poll::Ready(Ok(()));
         }
-        let before = buffer.filled().len();
-        let poll = match transport {
+        match transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_read(cx, buffer),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => Pin::new(stream).poll_read(cx, buffer).map(|result| match result {
@@ -184,11 +191,7 @@ impl AsyncRead for Stream {
             Transport::WebSocket(framed) => Pin::new(framed).poll_read(cx, buffer),
             #[cfg(feature = "udp")]
             Transport::Pipe(pipe) => Pin::new(pipe).poll_read(cx, buffer),
-        };
-        if let Some(stranger) = stranger {
-            stranger.count_input(buffer.filled().len() - before);
         }
-        poll
     }
 }
 

@@ -11,6 +11,7 @@ use tokio_rustls::TlsConnector;
 
 use super::crypto;
 use super::pem::{self, TlsError};
+use crate::strangers::Counted;
 use crate::stream::Stream;
 
 /// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The PEM files in
@@ -23,7 +24,7 @@ use crate::stream::Stream;
 pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let config = client_config(files).await?;
-    let result = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
+    let result = TlsConnector::from(Arc::new(config)).connect(name, Counted::new(socket)).await;
     result.map(Stream::from_tls).map_err(|error| {
         let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {

@@ -17,6 +17,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::crypto;
 use super::pem::{self, TlsError};
+use crate::strangers::{Counted, Stranger, Strangers};
 use crate::stream::Stream;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,6 +102,29 @@ impl ServerTls {
     /// Fails if the handshake fails or takes longer than 10 s, or if a client certificate is required but no
     /// client CA is configured.
     pub async fn accept(&self, socket: TcpStream, require_client_certificate: bool) -> io::Result<Stream> {
+        self.shake_hands(Counted::new(socket), require_client_certificate).await
+    }
+
+    /// Like [`Self::accept`], but a large handshake fails if it must make way for newer `strangers`.
+    pub(crate) async fn accept_among(
+        &self,
+        strangers: &Arc<Strangers>,
+        socket: TcpStream,
+        require_client_certificate: bool,
+    ) -> io::Result<Stream> {
+        let stranger = Stranger::new(strangers);
+        let socket = Counted { socket, stranger: Some(Arc::clone(&stranger)) };
+        tokio::select! {
+            result = self.shake_hands(socket, require_client_certificate) => result,
+            () = stranger.displaced() => Err(io::Error::other("too many unfinished large logins")),
+        }
+    }
+
+    async fn shake_hands(
+        &self,
+        socket: Counted<TcpStream>,
+        require_client_certificate: bool,
+    ) -> io::Result<Stream> {
         let acceptor = if require_client_certificate {
             self.acceptors
                 .lock()
