@@ -107,6 +107,24 @@ async fn exclusive_consumer_is_rejected_on_a_queue_without_a_single_active_consu
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn exclusive_consumer_warns_when_a_transaction_fills_its_window() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::rabbitmq();
+    let (exclusive, session) = (peer.queue("q?consumer.exclusive=true"), peer.session(Transacted).await);
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&exclusive, 1)).await.unwrap();
+    peer.send_numbered(&exclusive, 3).await;
+    assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
+    let warnings = || log.lines_containing(&[exclusive.name(), "raise `prefetch`"]);
+    tokio::select! {
+        _ = consumer.receive() => panic!("the window holds only two messages"),
+        () = wait_until("the provider warns", || !warnings().is_empty()) => {}
+    }
+    or_timeout(session.commit()).await.unwrap();
+    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(3..=3));
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn lag_is_the_number_of_ready_messages() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);

@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use lapin::message::Delivery;
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Connection};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::reader::{Fetched, QueueReader, TRANSIT_TIMEOUT, Tag};
@@ -26,6 +26,9 @@ use crate::topology::{Origin, inspect};
 /// The number of requeues at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 discards
 /// a message after 20. The difference allows for deliveries to processes that stop before they can act.
 const MAX_FOREIGN_REQUEUES: u32 = 15;
+/// How long an exclusive consumer's window stays full before the first warning, and between further warnings.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
+const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A delivery that has not been acknowledged, with the properties for its dead letter.
@@ -47,6 +50,8 @@ pub(crate) struct RabbitReceiver {
     subscription: Subscription,
     origin: Origin,
     reader: QueueReader,
+    /// The time of the next warning. Set only while an exclusive consumer wants more than its window holds.
+    warn_at: Option<Instant>,
     /// Stops the task that measures the lag.
     _lag_guard: DropGuard,
 }
@@ -57,7 +62,11 @@ impl Receiver for RabbitReceiver {
 
     async fn receive(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
         if !self.needs_request(window) {
-            let delivery = self.reader.next().await.map_err(|error| self.connector.report(&error))?;
+            let warn_at = self.warn_at;
+            let delivery = tokio::select! {
+                delivery = self.reader.next() => delivery.map_err(|error| self.connector.report(&error))?,
+                () = sleep_until(warn_at.unwrap_or_else(Instant::now)), if warn_at.is_some() => return Ok(()),
+            };
             self.accept(delivery, window);
         }
         self.receive_buffered(window).map_err(|error| self.connector.report(&error))
@@ -73,6 +82,7 @@ impl Receiver for RabbitReceiver {
         window: &mut Window<Unacked>,
     ) -> Result<(), ProviderError> {
         self.receive_buffered(window).map_err(|error| self.connector.report(&error))?;
+        self.warn_at = None;
         let tags: Vec<_> = tags.into_iter().map(|unacked| unacked.tag).collect();
         self.reader.ack(&tags, prefetch(window)).await.map_err(|error| self.connector.report(&error))
     }
@@ -94,7 +104,9 @@ impl Receiver for RabbitReceiver {
             let reason = "an exclusive consumer on RabbitMQ needs a prefetch of at least 1";
             return Err(invalid_destination(&self.subscription.destination, reason));
         }
-        self.match_demand(window).await.map_err(|error| self.connector.report(&error))
+        self.match_demand(window).await.map_err(|error| self.connector.report(&error))?;
+        self.warn_if_stalled(window);
+        Ok(())
     }
 
     fn has_surplus(&self, window: &Window<Unacked>) -> bool {
@@ -135,6 +147,7 @@ impl RabbitReceiver {
             subscription: subscription.clone(),
             origin,
             reader: QueueReader::new(connection, queue, is_exclusive_queue),
+            warn_at: None,
             _lag_guard: stopped.drop_guard(),
         }
     }
@@ -161,6 +174,26 @@ impl RabbitReceiver {
             self.reader.wait_for_message().await?;
         }
         Ok(())
+    }
+
+    /// Reports an exclusive consumer that cannot receive until it settles a message. This is not an error, because
+    /// the application may be about to commit.
+    fn warn_if_stalled(&mut self, window: &Window<Unacked>) {
+        let is_stalled = self.subscription.is_exclusive && self.reader.is_full() && window.has_demand();
+        if !is_stalled {
+            self.warn_at = None;
+            return;
+        }
+        let now = Instant::now();
+        if *self.warn_at.get_or_insert(now + STALL_WARNING_DELAY) <= now {
+            self.warn_at = Some(now + STALL_WARNING_INTERVAL);
+            tracing::warn!(
+                destination = %self.subscription.destination,
+                unsettled = window.len(),
+                "an exclusive consumer on RabbitMQ receives nothing more until it commits or acknowledges; \
+                 raise `prefetch` to cover its transactions and delayed redeliveries"
+            );
+        }
     }
 
     /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless asked.
