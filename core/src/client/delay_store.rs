@@ -19,4 +19,7 @@ pub trait DelayStore: Debug + Send + Sync {
     /// # Errors
     /// Fails if a message is invalid or the storage is unavailable.
     async fn hold(&self, messages: Vec<Arc<Message>>) -> Result<(), ProviderError>;
+
+    /// Removes `messages`, whose transaction has been rolled back. If that fails, they are still published.
+    async fn discard(&self, messages: &[Arc<Message>]);
 }

@@ -45,6 +45,18 @@ impl DelayStore for Relay {
         let stored = in_time(self.insert_delayed(transaction, messages)).await;
         stored.map_err(|error| ProviderError::Store { reason: reason(error) })
     }
+
+    async fn discard(&self, messages: &[Arc<Message>]) {
+        for message in messages {
+            let Some(id) = &message.headers().message_id else { continue };
+            let delete = self.tables.dialect.sql("DELETE FROM corriere_outbox WHERE message_key = ?");
+            let delete = sqlx::query(delete).bind(id.to_string()).execute(&self.writers);
+            if let Err(error) = in_time(delete).await {
+                tracing::warn!(database = %self.source, %error, "cannot roll back delayed messages; they will be delivered");
+                return;
+            }
+        }
+    }
 }
 
 async fn in_time<T>(request: impl Future<Output = sqlx::Result<T>>) -> sqlx::Result<T> {

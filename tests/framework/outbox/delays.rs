@@ -1,10 +1,14 @@
 //! Tests delayed sends to a broker that has no scheduler.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use corriere::ApplicationBuilder;
 use corriere::core::{AcknowledgeMode, ConnectionFactory};
 use corriere::prelude::*;
 use corriere::sql::Outbox;
-use corriere_core::provider::{Capabilities, Capability, ProviderConnection, ProviderScheme};
+use corriere_core::provider::{
+    Capabilities, Capability, Command, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+};
 use corriere_tests::broker_helpers::TestBroker;
 use corriere_tests::client_helpers::{queue, schedule};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
@@ -28,13 +32,40 @@ impl Interceptor for NoScheduler {
     }
 }
 
-fn builder(broker: &TestBroker) -> ApplicationBuilder {
-    let factory = ConnectionFactory::from_url(&format!("unscheduled://{}", broker.broker.name())).unwrap();
+inventory::submit! {
+    ProviderScheme { scheme: "uncommitted", open: |name| intercepted_provider(name, FailingCommits::default) }
+}
+
+/// Rolls back the first commit of a connection, and leaves the later ones in doubt.
+#[derive(Debug, Default)]
+struct FailingCommits {
+    has_failed: AtomicBool,
+}
+
+impl Interceptor for FailingCommits {
+    fn capabilities(&self, broker: &dyn ProviderConnection) -> Capabilities {
+        NoScheduler.capabilities(broker)
+    }
+
+    fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
+        let Command::Commit { transaction, .. } = &command else { return broker.submit(command) };
+        let transaction = transaction.to_string();
+        let error = if self.has_failed.swap(true, Ordering::Relaxed) {
+            ProviderError::CommitInDoubt { transaction }
+        } else {
+            ProviderError::RolledBack { transaction, reason: "a queue is full".to_owned(), is_full: true }
+        };
+        Receipt::ready(Err(error))
+    }
+}
+
+fn builder(scheme: &str, broker: &TestBroker) -> ApplicationBuilder {
+    let factory = ConnectionFactory::from_url(&format!("{scheme}://{}", broker.broker.name())).unwrap();
     Application::builder().listeners([]).connection_factory("broker", factory).clock(broker.clock.clone())
 }
 
 async fn start(broker: &TestBroker, url: &str) -> Fixture {
-    let builder = builder(broker).set("data_sources.db.url", url).listeners([
+    let builder = builder("unscheduled", broker).set("data_sources.db.url", url).listeners([
         ListenerDef::new("forward", forward).queue("forward").set("ack", "transacted"),
         ListenerDef::new("cancel", cancel).queue("cancel"),
     ]);
@@ -87,6 +118,20 @@ pub(crate) async fn outbox_delays_and_cancels_for_a_broker_without_a_scheduler(u
     fixture.app.stop().await;
 }
 
+pub(crate) async fn failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(url: &str) {
+    let broker = TestBroker::start();
+    let app = builder("uncommitted", &broker).set("data_sources.db.url", url).start().await.unwrap();
+    let template = app.template().unwrap();
+    let connection = template.connection_factory().create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    for kept in [0, 1] {
+        schedule(&session, &queue("later"), "reminder", &Schedule::after(secs(60))).await;
+        let error = session.commit().await.unwrap_err();
+        assert_eq!(template.scheduled("later").await.unwrap().len(), kept, "{error}");
+    }
+    app.stop().await;
+}
+
 #[tokio::test]
 async fn commit_that_cannot_store_its_delayed_message_rolls_back_as_back_pressure() {
     let (broker, directory) = (TestBroker::start(), tempfile::tempdir().unwrap());
@@ -102,7 +147,7 @@ async fn commit_that_cannot_store_its_delayed_message_rolls_back_as_back_pressur
 #[tokio::test]
 async fn delay_without_a_data_source_says_what_to_configure() {
     let broker = TestBroker::start();
-    let app = builder(&broker).start().await.unwrap();
+    let app = builder("unscheduled", &broker).start().await.unwrap();
     let error = app.template().unwrap().to("later").delay(secs(60)).convert_and_send(&1).await.unwrap_err();
     assert!(error.to_string().contains("`[data_sources.NAME]`"), "{error}");
 }

@@ -28,6 +28,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
     relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
     delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler(&create("delays")).await;
+    delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(&create("doubt")).await;
     crate::jobs::runs_of_two_instances_do_not_overlap(&create("jobs")).await;
     inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
     inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;

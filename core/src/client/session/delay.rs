@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{AcknowledgeMode, SessionInner, SessionState};
+use crate::error::Error;
 use crate::message::Message;
 use crate::provider::{Capability, Confirmation, ProviderError, Receipt};
 use crate::schedule::Schedule;
@@ -28,24 +29,36 @@ impl SessionInner {
         receipt
     }
 
-    /// Stores the delayed messages of the open transaction, which must precede the commit of its acknowledgements.
-    /// A failure or a cancellation makes the transaction rollback-only.
-    pub(super) async fn store_delayed(&self) {
+    /// Commits a transaction that has delayed messages. They are stored first, so that a crash cannot lose them after
+    /// their input has been acknowledged. For the same reason, they are kept if the outcome of the commit is unknown.
+    pub(super) async fn commit_with_delayed(self: &Arc<Self>) -> Result<(), Error> {
+        let stored = self.store_delayed().await;
+        let outcome = self.commit().await;
+        if matches!(outcome, Err(Error::TransactionRolledBack { .. }))
+            && let Some(messages) = stored
+            && let Some(store) = self.connection.factory().delay_store()
+        {
+            store.discard(&messages).await;
+        }
+        outcome
+    }
+
+    /// Returns the messages that it has stored. A failure or a cancellation makes the transaction rollback-only.
+    async fn store_delayed(&self) -> Option<Vec<Arc<Message>>> {
         let (transaction, messages) = {
             let state = &mut *self.state.lock();
-            if state.delayed.is_empty()
-                || state.rollback_only.is_some()
-                || self.check_usable("commit").is_err()
-            {
-                return;
+            if state.rollback_only.is_some() || self.check_usable("commit").is_err() {
+                return None;
             }
             (self.transaction(state), std::mem::take(&mut state.delayed))
         };
         let mut guard = self.guard_sends(transaction, None);
-        let Some(store) = self.connection.factory().delay_store() else { return };
-        if let Err(error) = store.hold(messages).await {
-            guard.mark_rollback_only(&error);
+        let store = self.connection.factory().delay_store()?;
+        let outcome = store.hold(messages.clone()).await;
+        if let Err(error) = &outcome {
+            guard.mark_rollback_only(error);
         }
         guard.disarm();
+        outcome.is_ok().then_some(messages)
     }
 }

@@ -313,7 +313,9 @@ impl Session {
         {
             return Err(error);
         }
-        self.inner.store_delayed().await;
+        if !self.inner.state.lock().delayed.is_empty() {
+            return Box::pin(self.inner.commit_with_delayed()).await;
+        }
         self.inner.commit().await
     }
 
