@@ -94,6 +94,13 @@ async fn backlog_collapses_unless_runs_may_overlap() {
 }
 
 #[tokio::test]
+async fn overlapping_job_catches_up_only_after_a_short_outage() {
+    let app = start("listeners.report_hour = { every = '20s', allow_overlap = true }").await;
+    assert_eq!(runs_after(&app, 80).await.len(), 4);
+    assert_eq!(runs_after(&app, 81).await.len(), 1);
+}
+
+#[tokio::test]
 async fn job_follows_only_a_large_step_back_of_the_clock() {
     for config in STORES {
         let app = start(config).await;

@@ -30,6 +30,8 @@ use self::store::{Progress, in_time};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
 const MAX_SET_BACK: Duration = Duration::from_hours(3);
+/// How late an occurrence may be claimed and still get its own run, if runs may overlap. Quartz has the same threshold.
+const MAX_LATENESS: Duration = Duration::from_secs(60);
 /// How often an idle job reads the progress of the other processes, for its status.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a job checks whether the current run, a pause or an outage has ended.
@@ -99,7 +101,7 @@ impl Job {
         }
     }
 
-    /// Claims the latest occurrence if one is due. Returns the time of the next, or `None` if the due one must wait.
+    /// Claims the due occurrences. Returns the time of the next, or `None` if a due one must wait.
     pub(crate) async fn tick(&self) -> Option<Timestamp> {
         match in_time(self.claim_due()).await {
             Ok(next) => {
@@ -124,7 +126,7 @@ impl Job {
             self.store.reset(progress.claimed, now).await?;
             return Ok(None);
         }
-        if let Some(occurrence) = recurrence.latest(progress.claimed, now) {
+        while let Some(occurrence) = self.next_claim(progress.claimed, now) {
             if progress.is_running && !self.settings.allow_overlap {
                 return Ok(None);
             }
@@ -132,6 +134,15 @@ impl Job {
             progress = self.load().await?;
         }
         Ok(Some(recurrence.after(progress.claimed).unwrap_or(Timestamp(u64::MAX))))
+    }
+
+    /// Returns the occurrence to claim after `claimed`, if one is due. It stands for any that it passes over.
+    fn next_claim(&self, claimed: Timestamp, now: Timestamp) -> Option<Timestamp> {
+        let first = self.settings.recurrence.after(claimed)?;
+        if self.settings.allow_overlap && first <= now && now.since(first) <= MAX_LATENESS {
+            return Some(first);
+        }
+        self.settings.recurrence.latest(claimed, now)
     }
 
     async fn load(&self) -> anyhow::Result<Progress> {

@@ -147,7 +147,7 @@ impl RunningTestApp {
         }
     }
 
-    /// Moves the test application's clock forward by the given duration. Each job that becomes due runs once.
+    /// Moves the test application's clock forward by the given duration. This also fires the jobs that become due.
     pub fn advance(&self, by: Duration) {
         self.instance.setup.clock.advance(by);
     }

@@ -1,5 +1,8 @@
 //! Jobs that run every second in three processes leave one row for each occurrence that must run, despite `kill -9`.
 //!
+//! The job whose runs may overlap needs a row for every second. The other may skip an occurrence that passes during a
+//! run, including the lease of a killed one, and one that was waiting when a successful run began.
+//!
 //! `CORRIERE_KILLS` sets the number of kills.
 
 use std::time::{Duration, SystemTime};
@@ -65,6 +68,7 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     for _ in 0..3 {
         processes.push(Process::start(&config(true)).await);
     }
+    let start = (now_millis() + 1).next_multiple_of(1_000).cast_signed();
     for _ in 0..env_u64("CORRIERE_KILLS").unwrap_or(4) {
         // The claims and the runs take place early in each second.
         sleep(Duration::from_millis(1_000 - now_millis() % 1_000 + random.below(400))).await;
@@ -89,6 +93,11 @@ async fn each_occurrence_leaves_one_row_although_processes_are_killed() {
     for process in processes {
         process.stop().await;
     }
+    let every_second =
+        "SELECT occurrence FROM runs WHERE job = 'overlapping' AND occurrence BETWEEN $1 AND $2 ORDER BY 1";
+    let found: Vec<i64> =
+        sqlx::query_scalar(every_second).bind(start).bind(end).fetch_all(&pool).await.unwrap();
+    assert_eq!(found, (start..=end).step_by(1_000).collect::<Vec<_>>());
     let totals = "SELECT job, COUNT(*), COUNT(DISTINCT occurrence / 1000), (MAX(occurrence) - MIN(occurrence)) / 1000 + 1 \
                   FROM runs GROUP BY job";
     let totals: Vec<(String, i64, i64, i64)> = sqlx::query_as(totals).fetch_all(&pool).await.unwrap();
