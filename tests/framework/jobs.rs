@@ -63,6 +63,13 @@ async fn restarts_neither_repeat_nor_reset_a_job_and_missed_occurrences_collapse
 }
 
 #[tokio::test]
+async fn stored_progress_is_not_reported_as_a_waiting_message() {
+    let app = start("").await;
+    let status = app.broker().destination_status(&queue(&format!("corriere.progress.{QUEUE}"))).unwrap();
+    assert_eq!((status.stats.pending, status.oldest_message_age, status.wait_reasons.len()), (1, None, 0));
+}
+
+#[tokio::test]
 async fn failed_run_is_dead_lettered_and_can_be_retried_after_later_runs() {
     for config in STORES {
         let app = start(config).await;

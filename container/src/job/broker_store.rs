@@ -1,11 +1,13 @@
 //! Keeps a job's progress in the embedded broker.
 //!
-//! Only this process runs the job, so only `claimed` must be stored. It is the one message in the queue `QUEUE.state`.
+//! Only this process runs the job, so only `claimed` must be stored. It is the one message in the queue
+//! `corriere.progress.QUEUE`.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, SendOptions, Session, Timestamp};
 use parking_lot::Mutex;
 
@@ -38,7 +40,7 @@ impl BrokerStore {
     }
 
     async fn open(&self) -> Result<(Session, Destination)> {
-        let state_queue = Destination::queue(&format!("{}.state", self.queue.name()))?;
+        let state_queue = Destination::queue(&format!("{PROGRESS_QUEUE_PREFIX}{}", self.queue.name()))?;
         let connection = self.factory.create_connection().await?;
         connection.start()?;
         Ok((connection.create_session(AcknowledgeMode::Transacted).await?, state_queue))

@@ -13,6 +13,10 @@ pub use self::request::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use crate::message::{DELIVERY_TIME, Message, MessageError, Value};
 use crate::time::Timestamp;
 
+/// The start of the name of a queue whose one message is the progress of a recurring job, and waits for no consumer.
+#[doc(hidden)]
+pub const PROGRESS_QUEUE_PREFIX: &str = "corriere.progress.";
+
 /// Name of the property that holds the delay before the first delivery, in milliseconds.
 pub const DELAY: &str = "AMQ_SCHEDULED_DELAY";
 /// Name of the property that holds the time between repeated deliveries, in milliseconds.

@@ -7,6 +7,7 @@
 use std::mem::discriminant;
 
 use corriere_core::collections::{LookupMap, LookupSet};
+use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
@@ -120,6 +121,10 @@ impl Machine {
             status.consumers += consumers.len();
             status.is_dead_letter_queue = queue.policy().is_dlq;
             status.is_paused = queue.is_paused();
+            // Its message is not work, so it must not raise the alerts on old and stalled messages.
+            if destination.name().starts_with(PROGRESS_QUEUE_PREFIX) {
+                continue;
+            }
             let age = queue.oldest_arrival().map(|arrival| now.steady.since(arrival));
             status.oldest_message_age = status.oldest_message_age.max(age);
             for reason in wait_reasons(queue, &consumers, holds, now) {
