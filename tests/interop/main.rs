@@ -18,6 +18,7 @@ mod external;
 mod failover;
 mod jackson;
 mod java;
+mod jobs;
 mod login;
 mod matrix;
 mod mqtt;
