@@ -10,6 +10,7 @@ use corriere::testing::RunningTestApp;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::broker_helpers::{TestBroker, with_clock_running};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_tests::http_client::get;
 use tokio::sync::{Semaphore, mpsc};
 
 const STORES: [&str; 2] = ["", "data_sources.db.url = 'sqlite:unused'"];
@@ -125,6 +126,23 @@ async fn job_follows_only_a_large_step_back_of_the_clock() {
 async fn configured_period_replaces_the_cron_expression() {
     let app = start("listeners.report_hour.every = '2h'").await;
     assert_eq!(runs_after(&app, 3 * HOUR).await, [2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_show_the_last_and_the_next_run() {
+    let broker = TestBroker::start();
+    let next_hour = (broker.clock.now().0 / 1_000 / HOUR + 1) * HOUR;
+    let builder = application_builder("management.listen = '127.0.0.1:0'");
+    let builder = builder.connection_factory("broker", broker.factory("")).clock(broker.clock.clone());
+    let job = ListenerDef::new("measured", async || {}).set("every", "1h");
+    let app = builder.add_listener(job).start().await.unwrap();
+    broker.clock.advance(secs(HOUR));
+    let url = app.management_url().unwrap();
+    for (name, time) in [("last", next_hour), ("next", next_hour + HOUR)] {
+        let sample = format!("corriere_job_{name}_run_timestamp_seconds{{job_id=\"measured\"}} {time}");
+        wait_until(&sample, || get(url.trim_start_matches("http://"), "/metrics").1.contains(&sample)).await;
+    }
+    app.stop().await;
 }
 
 #[test]

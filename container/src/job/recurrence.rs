@@ -111,6 +111,15 @@ mod tests {
     }
 
     #[test]
+    fn next_occurrence_is_never_in_the_past_during_the_repeated_hour() {
+        for recurrence in ["30 2 * * *", "*/15 * * * *", "0,30 2 * * *"].map(in_rome) {
+            for time in (at("2026-10-24T23:00Z").0..at("2026-10-25T03:00Z").0).step_by(5 * 60_000) {
+                assert!(recurrence.after(Timestamp(time)) > Some(Timestamp(time)), "{time}");
+            }
+        }
+    }
+
+    #[test]
     fn years_of_missed_occurrences_collapse_into_the_latest() {
         for recurrence in [in_rome("*/2 * * * * *"), Recurrence::Every(Duration::from_secs(2))] {
             let latest = recurrence.latest(at("2020-01-01T00:00Z"), at("2026-06-01T10:00:03.5Z"));

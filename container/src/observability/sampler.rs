@@ -168,7 +168,8 @@ fn sample_job(job: &'static str, status: &JobStatus) {
         ),
     ] {
         describe_gauge!(name, description);
-        gauge!(name, "job" => job).set(time.unwrap_or_default().0 as f64 / 1_000.0);
+        // Prometheus reserves the label `job` for the scrape target.
+        gauge!(name, "job_id" => job).set(time.unwrap_or_default().0 as f64 / 1_000.0);
     }
 }
 
