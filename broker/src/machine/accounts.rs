@@ -31,12 +31,19 @@ pub(crate) struct Terms {
     pub(crate) limit: u64,
     /// The bytes that one user may take.
     pub(crate) share: u64,
+    /// The share of the user with the empty name, who stands for every client on a broker without users.
+    pub(crate) unnamed_share: u64,
 }
 
 impl Terms {
     /// Returns the terms for a store that has `reserve` bytes left. The store enforces its limit itself.
     pub(crate) fn for_store(reserve: u64) -> Self {
-        Self { limit: u64::MAX, share: (reserve / STORE_SHARES).min(MAX_STORE_SHARE_BYTES) }
+        let share = (reserve / STORE_SHARES).min(MAX_STORE_SHARE_BYTES);
+        Self { limit: u64::MAX, share, unnamed_share: share }
+    }
+
+    pub(crate) fn share_of(self, user: &str) -> u64 {
+        if user.is_empty() { self.unnamed_share } else { self.share }
     }
 }
 
@@ -66,9 +73,9 @@ impl SpaceAccount {
 
     /// Returns how many more bytes `user` may take, which is `u64::MAX` while the resource is not divided.
     pub(crate) fn remaining(&self, user: &str) -> u64 {
-        let Some(Terms { limit, share }) = self.terms else { return u64::MAX };
-        let own = share.saturating_sub(self.used(user));
-        own.min(limit.saturating_sub(self.balances.lock().total))
+        let Some(terms) = self.terms else { return u64::MAX };
+        let own = terms.share_of(user).saturating_sub(self.used(user));
+        own.min(terms.limit.saturating_sub(self.balances.lock().total))
     }
 
     /// Charges `bytes` to `user` without checking the share.

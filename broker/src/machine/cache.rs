@@ -23,11 +23,10 @@ use super::usage::UsageToken;
 /// Sentinel expiration time for messages that never expire.
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// While memory is short, a user's share is `1 / SHARE_DIVISOR` of the limit, and one destination can take
-/// `1 / SHARE_DIVISOR` of a share.
-pub(crate) const SHARE_DIVISOR: u64 = 8;
-/// A share is rounded down to a multiple of this size, so a very low memory limit has no shares.
-const SHARE_UNIT_BYTES: u64 = 32 * 1024;
+/// Memory is short when only the last `1 / HEADROOM_DIVISOR` of the limit is left.
+const HEADROOM_DIVISOR: u64 = 8;
+/// That part is rounded down to a multiple of this size, so a very low memory limit has no shares.
+const HEADROOM_UNIT_BYTES: u64 = 32 * 1024;
 
 /// The memory that each further destination of a shared message needs for its own headers.
 pub(crate) const HEADER_BYTES: u64 = 256;
@@ -241,7 +240,11 @@ impl MessageCache {
 
     /// Returns how memory is divided while it is short.
     pub(crate) fn terms(&self) -> Terms {
-        Terms { limit: self.limit, share: self.limit / SHARE_DIVISOR / SHARE_UNIT_BYTES * SHARE_UNIT_BYTES }
+        Terms { limit: self.limit / 2, share: self.headroom() / 2, unnamed_share: self.headroom() }
+    }
+
+    fn headroom(&self) -> u64 {
+        self.limit / HEADROOM_DIVISOR / HEADROOM_UNIT_BYTES * HEADROOM_UNIT_BYTES
     }
 
     /// Returns `true` if the cache is full enough that idle message bodies should be paged out.
@@ -272,9 +275,9 @@ impl MessageCache {
         self.used_by_target.get(&target).copied().unwrap_or(0)
     }
 
-    /// Returns the usage at which memory is short. It leaves one share of the limit.
+    /// Returns the usage at which memory is short.
     pub(crate) fn shared_limit(&self) -> u64 {
-        self.limit - self.terms().share
+        self.limit - self.headroom()
     }
 
     /// Returns whether `size` more bytes fit within the shared limit. An empty cache accepts any size.

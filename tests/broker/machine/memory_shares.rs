@@ -10,7 +10,7 @@ use super::limits::{send_from_handler, with_size};
 
 const DONE: Option<&Outcome> = Some(&Ok(Confirmation::Done));
 const MEMORY_LIMIT: u64 = 1024 * 1024;
-const SHARE: u64 = MEMORY_LIMIT / 8;
+const SHARE: u64 = MEMORY_LIMIT / 16;
 const BODY_BYTES: usize = 8_000;
 
 fn start() -> Harness {
@@ -143,7 +143,7 @@ fn shares_of_many_users_are_bounded_together() {
         let (count, _) = fill_queues(&mut harness, connection, &user);
         assert!(count > 0 || number >= 8, "{user} is blocked");
     }
-    assert!(harness.machine.memory_used() <= MEMORY_LIMIT + 7 * SHARE);
+    assert!(harness.machine.memory_used() <= MEMORY_LIMIT + 6 * SHARE);
 }
 
 #[test]

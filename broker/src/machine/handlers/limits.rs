@@ -14,11 +14,14 @@ use corriere_core::{Destination, Message};
 use crate::machine::accounts::{OVERDRAFT_FACTOR, Ticket, overdraft_ceiling};
 use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
-use crate::machine::cache::{ENTRY_BYTES, SHARE_DIVISOR};
+use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::ids::{ConnectionKey, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::policy::FullPolicy;
+
+/// The number of destinations with a backlog that it takes to use up a share of memory.
+const DESTINATIONS_PER_SHARE: u64 = 4;
 
 impl Machine {
     /// Decides whether the broker has room for a message, and pages out others to make some. Returns the ticket for
@@ -237,7 +240,8 @@ impl Machine {
     /// fullest of its recipients holds `held` bytes.
     pub(super) fn memory_share_for(&self, demand: &Demand, held: u64) -> Option<u64> {
         // A full destination must not take the share from its user's other destinations.
-        if held > 0 && held + demand.size > self.memory_account.share()? / SHARE_DIVISOR {
+        if held > 0 && held + demand.size > self.cache.terms().share_of(&demand.user) / DESTINATIONS_PER_SHARE
+        {
             return None;
         }
         // Every subscription counts, because the selectors may be evaluated only in a later step.
