@@ -15,8 +15,8 @@ use crate::machine::accounts::{OVERDRAFT_FACTOR, Ticket, overdraft_ceiling};
 use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::cache::ENTRY_BYTES;
-use crate::machine::ids::{ConnectionKey, Target};
-use crate::machine::queue::Queue;
+use crate::machine::ids::{ConnectionKey, QueueKey, Target};
+use crate::machine::queue::{Backlog, Queue};
 use crate::machine::state::Machine;
 use crate::policy::FullPolicy;
 
@@ -84,6 +84,25 @@ impl Machine {
         }
         self.spill_excess(Some(demand.size));
         Err(limit)
+    }
+
+    /// The form of [`Self::admit`] for a batch of retained messages, which are not loaded until there is room for their
+    /// copies in the subscription `queue`. Returns the bytes that the batch may add to the store.
+    pub(super) fn admit_copies(&self, queue: QueueKey, user: &str, max_backlog: u64) -> Result<u64, Limit> {
+        let backlog = self.destinations.backlog(queue).map_or(0, Backlog::len);
+        if backlog >= max_backlog {
+            return Err(Limit::DestinationLength(max_backlog));
+        }
+        let is_awaited = backlog + self.destinations.incoming(Target::Queue(queue)) == 0;
+        let ceiling = if is_awaited { overdraft_ceiling(self.cache.limit(), 0) } else { self.cache.limit() };
+        if self.cache.used() >= ceiling {
+            return Err(Limit::BrokerMemory);
+        }
+        if self.admission.store_full_reason().is_some() {
+            return Ok(0);
+        }
+        // Stored copies can be paged out, so without the ceiling a user who may only read could fill the disk.
+        Ok(ceiling.saturating_sub(self.store_account.used(user)).min(self.store_account.remaining(user)))
     }
 
     /// Warns that a message of the broker's own must wait for `limit`, unless a write is about to make room.

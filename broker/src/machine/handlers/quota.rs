@@ -321,7 +321,7 @@ impl Machine {
     }
 
     /// Charges the stored copies of a message to the share of `user`.
-    pub(super) fn charge_store_share(&self, user: &Arc<str>, routed: &mut RoutedMessage) {
+    fn charge_store_share(&self, user: &Arc<str>, routed: &mut RoutedMessage) {
         let parts = std::iter::once(&*routed).chain(&routed.forwards);
         let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
         if copies > 0 {

@@ -11,6 +11,7 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
 use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId};
 
+use crate::machine::accounts::Ticket;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
@@ -81,14 +82,11 @@ impl Machine {
                 None => (Arc::default(), u64::MAX),
             };
         while let Some((key, replay)) = self.replays.pop(queue) {
-            let limit = self.replay_limit(queue);
-            if self.cache.used() >= limit
-                || self.destinations.backlog(queue).is_some_and(|it| it.len() >= max_backlog)
-            {
+            let Ok(store_bytes) = self.admit_copies(queue, &user, max_backlog) else {
                 self.replays.insert(key, replay);
                 return self.retry_replays(queue);
-            }
-            let mut batch = self.retained.continue_replay(&replay, self.store_room_for_replay(&user, limit));
+            };
+            let mut batch = self.retained.continue_replay(&replay, store_bytes);
             self.context.budget().charge(batch.cost);
             let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
             if replay.record.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
@@ -131,22 +129,6 @@ impl Machine {
             }
         }
         self.retained.page_out_excess();
-    }
-
-    /// Returns the size at which a replay waits. Other clients' backlogs must not keep retained messages from a client
-    /// that has consumed everything.
-    fn replay_limit(&self, queue: QueueKey) -> u64 {
-        let has_backlog = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0)
-            || self.destinations.incoming(Target::Queue(queue)) > 0;
-        self.cache.limit().saturating_mul(if has_backlog { 1 } else { 2 })
-    }
-
-    /// Stored copies can be paged out, so without `limit` a user who may only read could fill the disk by subscribing.
-    fn store_room_for_replay(&self, user: &str, limit: u64) -> u64 {
-        if self.admission.store_full_reason().is_some() {
-            return 0;
-        }
-        limit.saturating_sub(self.store_account.used(user)).min(self.store_account.remaining(user))
     }
 
     fn retry_replays(&mut self, queue: QueueKey) {
@@ -197,7 +179,7 @@ impl Machine {
             }
             let copy = self.cache.insert(message, topic);
             let mut routed = self.routed_to(Target::Queue(queue), copy);
-            self.charge_store_share(user, &mut routed);
+            self.charge(Ticket { store_payer: Some(Arc::clone(user)), ..Ticket::default() }, &mut routed);
             // A full store rejects a copy, and duplicate detection ignores its message id.
             appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
             copies.push((name, routed));
