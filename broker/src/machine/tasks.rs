@@ -33,6 +33,8 @@ pub(crate) enum Task {
     Replay(QueueKey),
     /// Forgets more of the duplicate ids that have expired.
     ExpireDuplicateIds,
+    /// Removes more idle destinations and expired subscriptions.
+    CleanUp,
     /// Searches for suspended schedules that can be resumed.
     ReviewSuspendedJobs,
     /// Tells clients about advisories and deleted temporary destinations.

@@ -16,6 +16,7 @@ use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{QueueKey, RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
+use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 
 const CHECKS_PER_TIMEOUT: u32 = 4;
@@ -137,7 +138,7 @@ impl Machine {
             self.remove_destination(destination);
         }
         if self.clean_up_subscriptions().max(idle.len()) == MAX_CHANGES {
-            self.timers.insert(now.saturating_add(MIN_INTERVAL), Timer::Cleanup);
+            self.tasks.push(Task::CleanUp);
         } else {
             self.schedule_cleanup();
         }

@@ -168,6 +168,7 @@ impl Machine {
             Task::RetryDeadLetters => self.resume_dead_letters(),
             Task::Replay(queue) => self.continue_replays(queue),
             Task::ExpireDuplicateIds => self.expire_duplicate_ids(),
+            Task::CleanUp => self.clean_up(),
             Task::ReviewSuspendedJobs => self.review_suspended_jobs(),
             Task::Announce => _ = self.announce(),
             Task::Evict(connection) => self.evict_if_over_limit(connection),
