@@ -1,13 +1,14 @@
 //! Crash recovery tests. A workload is replayed many times, crashing the broker at a different disk operation
 //! each time.
 
+use corriere_broker::machine::StepLimits;
 use corriere_store::fs::CrashMode;
 use corriere_tests::random::{Random, env_u64};
 
 use crate::crash::coverage::Coverage;
 use crate::crash::disk::{Disk, JournalDisk};
 use crate::crash::history::{Action, Pick, Target, TransactionMode, history};
-use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, run};
+use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, random_step_limits, run};
 
 const DEFAULT_SEED: u64 = 1;
 /// The number of long histories when `CORRIERE_CASES` is not set.
@@ -36,8 +37,12 @@ impl Case {
         history(self.seed, self.length)
     }
 
+    fn limits(&self) -> StepLimits {
+        random_step_limits(&mut Random::new(self.seed))
+    }
+
     fn run(&self) -> Result<(Coverage, u64), Failure> {
-        run(new_disk(self.seed), &self.actions(), &self.crashes)
+        run(new_disk(self.seed), &self.actions(), &self.crashes, self.limits())
     }
 
     /// Runs the test case and returns its coverage and the number of disk operations. If an invariant is
@@ -60,7 +65,7 @@ impl Case {
     fn shrink(&self, original: Failure) -> (usize, Failure) {
         let actions = self.actions();
         for length in 0..actions.len() {
-            if let Err(failure) = run(new_disk(self.seed), &actions[..length], &self.crashes) {
+            if let Err(failure) = run(new_disk(self.seed), &actions[..length], &self.crashes, self.limits()) {
                 return (length, failure);
             }
         }
@@ -165,7 +170,7 @@ fn large_transactions() -> Vec<Action> {
 fn transactions_larger_than_memory_are_atomic_across_a_crash_at_any_point() {
     let actions = large_transactions();
     let run_with = |crashes: &[Crash]| {
-        run(new_disk(DEFAULT_SEED), &actions, crashes).unwrap_or_else(|failure| {
+        run(new_disk(DEFAULT_SEED), &actions, crashes, StepLimits::default()).unwrap_or_else(|failure| {
             panic!("{crashes:?}\n\ntrace:\n{}\n\n{}", failure.log.join("\n"), failure.text)
         })
     };

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{
-    Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId, SlotUpdate,
+    Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId, SlotUpdate, StepLimits,
 };
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
@@ -28,6 +28,8 @@ use crate::crash::disk::{Disk, DiskFault, SteppedStore};
 use crate::crash::oracle::{CheckResult, Oracle, Violation};
 use crate::crash::runner::Crash;
 use crate::crash::store_model::StoreModel;
+
+const MAX_TICKS: usize = 10_000;
 
 type LoadResult = (StoredId, Result<Arc<Message>, StoreError>);
 
@@ -60,6 +62,7 @@ pub(crate) struct Harness {
     resumes_appends: bool,
     inbox: Inbox,
     config: BrokerConfig,
+    limits: StepLimits,
     pub(crate) machine: Machine,
     pub(crate) now: Timestamp,
     wake_at: Option<Timestamp>,
@@ -121,13 +124,17 @@ impl SubmittedBatch {
 
 impl Harness {
     /// Opens the store on `disk` and recovers a broker from it.
-    pub(crate) fn start(disk: Box<dyn Disk>, config: BrokerConfig) -> Result<Self, Violation> {
+    pub(crate) fn start(
+        disk: Box<dyn Disk>,
+        config: BrokerConfig,
+        limits: StepLimits,
+    ) -> Result<Self, Violation> {
         let store = disk.open().map_err(|error| Violation(format!("cannot open the store: {error}")))?;
         let shared = store.store();
         let (mut opened, inbox) = open_store(&*shared)?;
         let (recovered, can_load) = (std::mem::take(&mut opened.recovered), opened.can_load);
         let now = Timestamp(1_000_000);
-        let machine = Machine::recovered(config.clone(), recovered, can_load, now);
+        let machine = Machine::recovered(config.clone(), recovered, can_load, now).with_step_limits(limits);
         Ok(Self {
             disk,
             shared,
@@ -136,6 +143,7 @@ impl Harness {
             opened,
             resumes_appends: false,
             config,
+            limits,
             machine,
             now,
             wake_at: None,
@@ -291,10 +299,19 @@ impl Harness {
         self.step(Input::Stored { batch, outcome })
     }
 
+    /// Applies `input`, and runs the tasks that it leaves.
     fn step(&mut self, input: Input) -> CheckResult {
         self.current_step += 1;
         let effects = self.machine.step(self.now, input);
-        self.apply_effects(effects)
+        self.apply_effects(effects)?;
+        for _ in 0..MAX_TICKS {
+            if self.has_crashed() || self.wake_at.is_none_or(|time| time > self.now) {
+                return Ok(());
+            }
+            let effects = self.machine.step(self.now, Input::Tick);
+            self.apply_effects(effects)?;
+        }
+        Err(Violation("the machine's tasks do not end".to_owned()))
     }
 
     fn apply_effects(&mut self, effects: Effects) -> CheckResult {

@@ -2,8 +2,9 @@
 //!
 //! Each history draws its work budget, batch size, memory limit and index cache, so that a few messages reach the paths
 //! that continue in a task, page, spill and block. Users with quotas send to selectors, wildcards, a virtual topic,
-//! subscriptions and a mailbox, also in transactions and on schedules. Ticks, I/O, a full store, lost connections and
-//! crashes come between any two steps. No send times out, so work that the broker forgets fails the history.
+//! subscriptions and a mailbox, also in transactions and on schedules. They retain and repeat messages, and leave wills.
+//! Ticks, I/O, a full store, lost connections and crashes come between any two steps.
+//! No send times out, so work that the broker forgets fails the history.
 //!
 //! `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the number of histories.
 
@@ -14,8 +15,9 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
+use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
+use corriere_core::message::{DUPLICATE_ID, RETAIN};
 use corriere_core::provider::{
     AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, MailboxCommand, MailboxFilter,
     OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind,
@@ -30,7 +32,7 @@ use corriere_tests::random::{Random, env_u64};
 
 use self::model::{EXPIRING, LIMITED, Model, Outcome, ROUTES, Reader, Route, Sent, State};
 use crate::crash::disk::JournalDisk;
-use crate::crash::runner::random_crash_mode;
+use crate::crash::runner::{random_crash_mode, random_step_limits};
 use crate::crash::stepped_broker::SteppedBroker;
 
 const EVENTS: usize = 150;
@@ -70,10 +72,20 @@ struct History {
     /// The reader, the delivery number and the message of each unacknowledged delivery.
     held: Vec<(Reader, u64, usize)>,
     requests: BTreeMap<RequestId, Request>,
+    /// The connections that have a will.
+    devices: Vec<ConnectionKey>,
+    /// The second level of the retained topics for which the mailbox has no filter yet.
+    retained_group: u64,
+    /// The sender and the number of each message that has a duplicate id.
+    repeatable: Vec<(usize, usize)>,
 }
 
 fn ledger() -> Ledger {
     Ledger::new(Quotas { limits: [(Resource::Schedules, 12)].into(), ..Quotas::default() })
+}
+
+fn mailbox_command(command: MailboxCommand) -> Command {
+    Command::Acceptor(AcceptorCommand::Mailbox(Box::new(command)))
 }
 
 fn config(random: &mut Random) -> BrokerConfig {
@@ -97,8 +109,7 @@ fn config(random: &mut Random) -> BrokerConfig {
 impl History {
     fn run(seed: u64) {
         let mut random = Random::new(seed);
-        let work = *random.pick(&[2, 200, 2_000, 20_000, StepLimits::default().work]);
-        let limits = StepLimits { work, batch_operations: *random.pick(&[1, 2, 64]) };
+        let limits = random_step_limits(&mut random);
         let config = config(&mut random);
         println!(
             "CORRIERE_SEED={seed}: {limits:?}, {} bytes, {} entries",
@@ -115,6 +126,9 @@ impl History {
             readers: BTreeMap::new(),
             held: Vec::new(),
             requests: BTreeMap::new(),
+            devices: Vec::new(),
+            retained_group: 0,
+            repeatable: Vec::new(),
         };
         history.connect_all();
         for _ in 0..EVENTS {
@@ -126,7 +140,7 @@ impl History {
 
     fn random_event(&mut self) {
         let sender = self.random.below(SENDERS.len() as u64) as usize;
-        match self.random.below(100) {
+        match self.random.below(114) {
             0..25 => {
                 let route = *self.random.pick(&ROUTES);
                 for _ in 0..self.random.between(1, 4) {
@@ -157,6 +171,11 @@ impl History {
                 self.broker.step(Input::Disconnected { connection: self.senders[sender].connection });
                 self.senders[sender] = self.connect_sender(SENDERS[sender]);
             }
+            99..103 => self.retain(sender),
+            103..105 => self.replay_retained(),
+            105..107 => self.connect_device(SENDERS[sender]),
+            107 => self.disconnect_devices(),
+            108..112 => self.send_with_duplicate_id(sender),
             _ => self.crash(),
         }
     }
@@ -176,6 +195,7 @@ impl History {
         self.model.crash(!matches!(mode, CrashMode::Process));
         self.held.clear();
         self.requests.clear();
+        self.devices.clear();
         self.ledger = ledger();
         self.broker.restart(mode);
         self.connect_all();
@@ -268,7 +288,10 @@ impl History {
         self.readers.insert(reader, connection);
         let prefetch = *self.random.pick(&[1, 3, 100]);
         if reader == Reader::Mailbox {
-            return self.open_mailbox(connection, prefetch);
+            self.open_mailbox(connection, prefetch, None);
+            // The filters overlap, and a message must still arrive once.
+            self.bind(Reader::Mailbox.source(), false);
+            return self.bind(Reader::Subscriber.source(), false);
         }
         let subscribe = Subscribe {
             subscription: SUBSCRIPTION,
@@ -290,8 +313,7 @@ impl History {
         self.call(connection, Command::OpenSubscription(Box::new(subscribe)));
     }
 
-    fn open_mailbox(&mut self, connection: ConnectionKey, prefetch: u32) {
-        let command = |it| Command::Acceptor(AcceptorCommand::Mailbox(Box::new(it)));
+    fn open_mailbox(&mut self, connection: ConnectionKey, prefetch: u32, will: Option<Arc<Message>>) {
         let open = OpenMailbox {
             name: "session".into(),
             subscription: SUBSCRIPTION,
@@ -299,23 +321,74 @@ impl History {
             prefetch,
             resumes: true,
             expiry: NEVER,
-            will: None,
+            will,
             will_delay: Duration::ZERO,
         };
-        self.call(connection, command(MailboxCommand::Open(open)));
-        // The filters overlap, and a message must still arrive once.
-        for topic in [Reader::Mailbox.source(), Reader::Subscriber.source()] {
-            let filter = MailboxFilter {
-                topic: topic.parse().unwrap(),
-                group: None,
-                collects_offline: true,
-                options: 0,
-            };
-            self.call(
-                connection,
-                command(MailboxCommand::Bind { filter, replays_retained: false, consumer: None }),
-            );
+        self.call(connection, mailbox_command(MailboxCommand::Open(open)));
+    }
+
+    fn bind(&mut self, topic: &str, replays_retained: bool) {
+        let filter =
+            MailboxFilter { topic: topic.parse().unwrap(), group: None, collects_offline: true, options: 0 };
+        let bind = MailboxCommand::Bind { filter, replays_retained, consumer: None };
+        self.call(self.readers[&Reader::Mailbox], mailbox_command(bind));
+    }
+
+    /// Returns a small persistent message that has no order relative to the others, and its number.
+    fn single_message(&mut self, route: Route, outcome: Outcome) -> (usize, Message) {
+        let sent =
+            Sent { route, color: "red", is_persistent: true, stream: self.next_id(), due: None, outcome };
+        let number = self.model.add(sent);
+        (number, self.message(number, &sent, 200))
+    }
+
+    fn send_single(&mut self, sender: usize, number: usize, message: Message) {
+        let send =
+            SendMessage { producer: PRODUCER, message: Arc::new(message), transaction: None, timeout: None };
+        self.submit(self.senders[sender].connection, Command::Send(send), Request::Publish(vec![number]));
+    }
+
+    /// Retains a message in a topic of its own. It reaches the mailbox either live or in a replay.
+    fn retain(&mut self, sender: usize) {
+        let (number, mut message) = self.single_message(("topic://r", &[Reader::Mailbox]), Outcome::Unknown);
+        let topic = format!("topic://r.{}.{number}", self.retained_group);
+        message.headers_mut().destination = Some(topic.parse().unwrap());
+        message.set_property(RETAIN, true).unwrap();
+        self.send_single(sender, number, message);
+    }
+
+    fn replay_retained(&mut self) {
+        self.bind(&format!("topic://r.{}.*", self.retained_group), true);
+        self.retained_group += 1;
+    }
+
+    fn connect_device(&mut self, user: &str) {
+        let route: Route = ("topic://t.b", &[Reader::DurableRed, Reader::Mailbox]);
+        let (number, will) = self.single_message(route, Outcome::Confirmed);
+        let connection = self.connect(user, Some(format!("{user}/{number}").into()));
+        self.open_mailbox(connection, 1, Some(Arc::new(will)));
+        self.devices.push(connection);
+    }
+
+    fn disconnect_devices(&mut self) {
+        for connection in take(&mut self.devices) {
+            self.broker.step(Input::Disconnected { connection });
         }
+    }
+
+    /// Sends a message with a new duplicate id, and repeats the confirmed ones. Nobody may receive a repetition.
+    fn send_with_duplicate_id(&mut self, sender: usize) {
+        for (sender, original) in self.repeatable.clone() {
+            if self.model.is_confirmed(original) {
+                let (number, mut message) = self.single_message(("plain", &[]), Outcome::Unknown);
+                message.set_property(DUPLICATE_ID, original.to_string()).unwrap();
+                self.send_single(sender, number, message);
+            }
+        }
+        let (number, mut message) = self.single_message(("plain", &[Reader::Plain]), Outcome::Unknown);
+        message.set_property(DUPLICATE_ID, number.to_string()).unwrap();
+        self.repeatable.push((sender, number));
+        self.send_single(sender, number, message);
     }
 
     fn send(&mut self, sender: usize, route: Route) {
@@ -341,13 +414,16 @@ impl History {
         {
             messages.append(&mut decided);
         }
-        let (message, transaction) = (self.message(number, &sent), transaction.map(TransactionId::Local));
+        let (message, transaction) = (
+            Arc::new(self.message(number, &sent, self.max_body_bytes)),
+            transaction.map(TransactionId::Local),
+        );
         let send = SendMessage { producer: PRODUCER, message, transaction, timeout: None };
         self.submit(connection, Command::Send(send), Request::Publish(decided));
     }
 
-    fn message(&mut self, number: usize, sent: &Sent) -> Arc<Message> {
-        let mut message = Message::text("x".repeat(self.random.below(self.max_body_bytes) as usize));
+    fn message(&mut self, number: usize, sent: &Sent, max_bytes: u64) -> Message {
+        let mut message = Message::text("x".repeat(self.random.between(1, max_bytes) as usize));
         message.set_property("color", sent.color.to_owned()).unwrap();
         let headers = message.headers_mut();
         headers.destination = Some(sent.route.0.parse().unwrap());
@@ -362,7 +438,7 @@ impl History {
         } else if sent.due.is_some() {
             Schedule::after(DELAY).apply_to(&mut message);
         }
-        Arc::new(message)
+        message
     }
 
     /// Begins a transaction, or ends the open one.
@@ -421,6 +497,8 @@ impl History {
     }
 
     fn finish(&mut self) {
+        self.disconnect_devices();
+        self.replay_retained();
         self.free_store();
         for sender in 0..SENDERS.len() {
             if self.senders[sender].transaction.is_some() {

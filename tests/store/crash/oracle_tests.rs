@@ -4,6 +4,7 @@ use crate::crash::buggy_store::{BuggyStore, STORE_BUGS, StoreBug};
 use crate::crash::coverage::Coverage;
 use crate::crash::history::history;
 use crate::crash::runner::{crashes, random_crash_mode, run_with_oracles};
+use corriere_broker::machine::StepLimits;
 use corriere_tests::random::{Random, env_u64};
 
 /// Runs random histories against a store that has `bug`, and returns the first violation as an error. If
@@ -15,7 +16,13 @@ fn run_with_bug(bug: StoreBug, histories: u64, clients_only: bool) -> Result<Cov
         let actions = history(random.next(), 150);
         let (operation, crash_mode) = (random.between(1, 120), random_crash_mode(&mut random));
         let crashes = crashes(operation, 100, crash_mode, &mut random);
-        let result = run_with_oracles(Box::new(BuggyStore::new(bug)), &actions, &crashes, clients_only);
+        let result = run_with_oracles(
+            Box::new(BuggyStore::new(bug)),
+            &actions,
+            &crashes,
+            StepLimits::default(),
+            clients_only,
+        );
         let (case_coverage, _) = result
             .map_err(|failure| format!("history {number}: {}\n{}", failure.log.join("\n"), failure.text))?;
         coverage.add(&case_coverage);

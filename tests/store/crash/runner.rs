@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::machine::StepLimits;
 use corriere_broker::{BrokerConfig, ForwardRule};
 use corriere_core::{Destination, DestinationPattern, RedeliveryPolicy, Selector};
 use corriere_store::fs::CrashMode;
@@ -79,8 +80,9 @@ pub(crate) fn run(
     disk: Box<dyn Disk>,
     actions: &[Action],
     crashes: &[Crash],
+    limits: StepLimits,
 ) -> Result<(Coverage, u64), Failure> {
-    run_with_oracles(disk, actions, crashes, false)
+    run_with_oracles(disk, actions, crashes, limits, false)
 }
 
 /// Like `run`, but skips the comparison with the store model if `clients_only` is set.
@@ -88,9 +90,10 @@ pub(crate) fn run_with_oracles(
     disk: Box<dyn Disk>,
     actions: &[Action],
     crashes: &[Crash],
+    limits: StepLimits,
     clients_only: bool,
 ) -> Result<(Coverage, u64), Failure> {
-    let mut harness = Harness::start(disk, config()).map_err(|Violation(text)| Failure {
+    let mut harness = Harness::start(disk, config(), limits).map_err(|Violation(text)| Failure {
         text,
         log: Vec::new(),
         disk_log: Vec::new(),
@@ -111,11 +114,8 @@ pub(crate) fn run_with_fault(
     disk_fault: DiskFault,
     crash_mode: CrashMode,
 ) -> Result<FaultReport, Failure> {
-    let mut harness = Harness::start(disk, config()).map_err(|Violation(text)| Failure {
-        text,
-        log: Vec::new(),
-        disk_log: Vec::new(),
-    })?;
+    let mut harness = Harness::start(disk, config(), StepLimits::default())
+        .map_err(|Violation(text)| Failure { text, log: Vec::new(), disk_log: Vec::new() })?;
     match drive_with_fault(&mut harness, actions, fault_start.min(actions.len()), disk_fault, crash_mode) {
         Ok((failures, bytes)) => Ok(FaultReport { coverage: harness.coverage, failures, bytes }),
         Err(Violation(text)) => Err(Failure { text, disk_log: harness.disk_log(), log: harness.log }),
@@ -205,6 +205,12 @@ pub(crate) fn crashes(first: u64, operations: u64, crash_mode: CrashMode, random
         crashes.push(Crash { operation, crash_mode: random_crash_mode(random), seed: random.next() });
     }
     crashes
+}
+
+/// Draws limits that are mostly so small that a few messages need several tasks and batches.
+pub(crate) fn random_step_limits(random: &mut Random) -> StepLimits {
+    let work = *random.pick(&[2, 200, 2_000, 20_000, StepLimits::default().work]);
+    StepLimits { work, batch_operations: *random.pick(&[1, 2, 64]) }
 }
 
 pub(crate) fn random_crash_mode(random: &mut Random) -> CrashMode {

@@ -124,7 +124,8 @@ impl Harness {
         self.has_failed = false;
         self.current_step = 0;
         self.loading = 0;
-        self.machine = Machine::recovered(self.config.clone(), recovered, can_load, self.now);
+        self.machine = Machine::recovered(self.config.clone(), recovered, can_load, self.now)
+            .with_step_limits(self.limits);
         self.input(Input::Tick)
     }
 

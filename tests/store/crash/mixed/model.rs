@@ -141,6 +141,10 @@ impl Model {
         }
     }
 
+    pub(super) fn is_confirmed(&self, number: usize) -> bool {
+        self.sent[number].outcome == Outcome::Confirmed
+    }
+
     pub(super) fn set_state(&mut self, number: usize, reader: Reader, state: State) {
         self.copies.insert((number, reader), state);
     }
@@ -196,7 +200,7 @@ impl Model {
             match sent.outcome {
                 Outcome::Confirmed => assert_ne!(state, State::Owed, "{reader:?} misses {number}: {sent:?}"),
                 Outcome::Invisible => {
-                    assert_ne!(state, State::Acknowledged, "{reader:?} got {number}: {sent:?}")
+                    assert_ne!(state, State::Acknowledged, "{reader:?} got {number}: {sent:?}");
                 }
                 Outcome::Unknown => {}
             }
