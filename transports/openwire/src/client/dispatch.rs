@@ -34,9 +34,7 @@ impl State {
 
     /// Returns a receipt that completes when the broker has read all earlier commands.
     fn round_trip(&mut self) -> Receipt {
-        // ActiveMQ and Artemis both confirm this command and ignore it. Artemis rejects a `FlushCommand`.
-        let ignored = ProducerAck { response_required: true, ..ProducerAck::default() };
-        self.request(ignored, RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
+        self.request(round_trip_command(), RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
     }
 
     pub(super) fn grant(&mut self, id: SubscriptionId, granted: u32) -> Result<Receipt, ProviderError> {
@@ -159,4 +157,9 @@ pub(super) fn pull_command(subscription: &Subscription, timeout: i64) -> Message
         timeout,
         ..MessagePull::default()
     }
+}
+
+/// Returns a command that ActiveMQ and Artemis both confirm and ignore. Artemis rejects a `FlushCommand`.
+pub(super) fn round_trip_command() -> ProducerAck {
+    ProducerAck { response_required: true, ..ProducerAck::default() }
 }

@@ -41,15 +41,19 @@ enum Step {
 pub(super) enum Request {
     /// A blocking pull. The broker keeps the request open until a message is available.
     Wait,
+    /// A blocking pull with a timeout. It follows a blocking pull that ended without a message, because Artemis
+    /// answers [`Self::Wait`] at once, and repeating that would be a busy loop.
+    WaitAgain,
     /// A non-blocking pull. The broker answers immediately, even if no message is available.
     NoWait,
 }
 
 impl Request {
-    /// Returns the value for `MessagePull.timeout`: 0 to wait indefinitely, or -1 not to wait.
+    /// Returns the value for `MessagePull.timeout`: milliseconds, 0 to wait indefinitely, or -1 not to wait.
     pub(super) fn timeout(self) -> i64 {
         match self {
             Self::Wait => 0,
+            Self::WaitAgain => 60_000,
             Self::NoWait => -1,
         }
     }
@@ -117,7 +121,8 @@ impl Pull {
             self.found_nothing = false;
         }
         let can_pull = self.drain.is_none() && !self.is_outstanding && !self.awaits_response && !is_blocked;
-        (can_pull && self.credit > 0).then(|| self.request(Request::Wait))
+        let request = if self.found_nothing { Request::WaitAgain } else { Request::Wait };
+        (can_pull && self.credit > 0).then(|| self.request(request))
     }
 
     /// Consumes `self` and returns the `Confirmer` (completion handle) of every unfinished `Drain` command,
@@ -172,6 +177,16 @@ mod tests {
         assert_eq!(next(&mut pull), (None, 0), "the peer still has the credit");
         arrive(&mut pull);
         assert_eq!(next(&mut pull), (Some(Request::Wait), 0));
+    }
+
+    #[test]
+    fn blocking_pull_that_finds_nothing_is_repeated_with_a_timeout() {
+        let mut pull = Pull::default();
+        pull.grant(1);
+        assert_eq!(next(&mut pull).0, Some(Request::Wait));
+        pull.on_empty_dispatch();
+        pull.on_response();
+        assert_eq!(next(&mut pull).0, Some(Request::WaitAgain));
     }
 
     #[test]

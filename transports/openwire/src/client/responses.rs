@@ -3,11 +3,12 @@
 use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Confirmation, Confirmer, Event, ProviderError};
 
+use super::dispatch::round_trip_command;
 use super::error::{RequestContext, to_provider_error};
 use super::state::{PendingAction, PendingRequest, State, TransactedAcks};
 use super::subscription::Flow;
 use crate::codec::Structure;
-use crate::codec::structures::{FlushCommand, Throwable};
+use crate::codec::structures::Throwable;
 
 #[derive(Debug)]
 pub(super) enum ResponseStatus {
@@ -71,10 +72,9 @@ impl State {
                 return;
             }
             PendingAction::WatchStarted if outcome.is_ok() => {
-                // The flush response arrives after the advisories for existing destinations.
-                let flush = FlushCommand { response_required: true, ..FlushCommand::default() };
+                // This response arrives after the advisories for existing destinations.
                 self.request_with(
-                    flush,
+                    round_trip_command(),
                     confirmer,
                     RequestContext::Other,
                     PendingAction::Confirm(Confirmation::Done),
