@@ -1,5 +1,7 @@
 //! Takeover, wills, flow control, shared subscriptions and permissions.
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use rmqtt_codec::v5::{
     Connect, ConnectAckReason, DisconnectReasonCode, LastWill, Packet, PublishAckReason, QoS,
@@ -53,6 +55,23 @@ async fn takeover_resends_unacknowledged_messages_with_their_packet_ids() {
     let (third, ack) = Device::connect(&url, clean("device")).await;
     assert!(!ack.session_present && app.broker().unwrap().durable_subscriptions().is_empty());
     drop((sender, first, second, third));
+    drop(app.stop().await);
+}
+
+#[tokio::test]
+async fn at_most_once_message_waits_for_the_write_of_an_earlier_one_on_its_topic() {
+    let directory = tempfile::tempdir().unwrap();
+    let (app, url) = start("mqtt", &format!("data_directory = '{}'", directory.path().display())).await;
+    let (mut lamp, _) = Device::connect(&url, persistent("lamp")).await;
+    lamp.subscribe("light", QoS::AtLeastOnce).await;
+    let (mut switch, _) = Device::connect(&url, clean("switch")).await;
+    let started = Instant::now();
+    switch.send(Packet::Publish(Box::new(publish("light", QoS::AtLeastOnce, "on")))).await;
+    switch.publish(publish("light", QoS::AtMostOnce, "off")).await;
+    let Packet::Publish(first) = lamp.next().await else { panic!("expected PUBLISH") };
+    // The wait has a limit, which a slow disk can reach.
+    assert!(first.payload == "on" || started.elapsed() >= Duration::from_secs(1));
+    drop((lamp, switch));
     drop(app.stop().await);
 }
 

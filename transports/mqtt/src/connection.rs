@@ -1,6 +1,7 @@
 //! Runs a connection's event loop and shuts the connection down.
 
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use corriere_core::Clock;
 use corriere_core::provider::Command;
@@ -8,15 +9,20 @@ use corriere_net::driver::{self, Demand, Event, Output, Reader, Writer};
 use corriere_net::{
     BrokerContext, CLOSE_LINGER, Client, Inbound, Stream, inbound_channel, shutdown_requested,
 };
+use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{ConnectAck, ConnectAckReason, Disconnect, DisconnectReasonCode, Packet};
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::codec::Codec;
 use crate::error::{Code, Error, Result};
 use crate::handshake;
 use crate::options::MqttOptions;
 use crate::session::Session;
+
+/// How long the at-most-once messages of one read wait for the earlier messages of their topics. The connection does
+/// nothing else meanwhile, and a full broker may hold those messages until it has the acknowledgements behind them.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn serve(broker: &BrokerContext, options: &MqttOptions, stream: Stream, client: &Client) {
     // The writer batches packets itself. If the socket is broken, the first read reports it.
@@ -93,8 +99,15 @@ impl Connection<'_> {
         self.writer.charge_to(self.client.budget(), self.session.link.driver.limits());
         let mut interruption = pin!(interruption(self.client));
         loop {
+            let mut order_deadline: Option<Instant> = None;
             while let Some(packet) = self.codec.decode(reader.buffer())? {
                 reader.end_frame();
+                if let Packet::Publish(publish) = &packet
+                    && self.session.inbound.would_overtake(publish)
+                {
+                    let deadline = *order_deadline.get_or_insert_with(|| Instant::now() + ORDER_TIMEOUT);
+                    Box::pin(self.wait_for_turn(publish, deadline)).await?;
+                }
                 match packet {
                     Packet::Disconnect(packet) => return self.session.disconnect(&packet),
                     packet @ (Packet::Subscribe(_) | Packet::Unsubscribe(_)) => {
@@ -134,6 +147,18 @@ impl Connection<'_> {
                 },
             }
         }
+    }
+
+    /// Waits until the broker has stored the messages that `publish` would overtake.
+    async fn wait_for_turn(&mut self, publish: &Publish, deadline: Instant) -> Result {
+        while self.session.inbound.would_overtake(publish) {
+            let completed = timeout_at(deadline, self.session.link.driver.next_completed()).await;
+            match completed {
+                Ok(Some((operation, outcome))) => self.session.complete(operation, outcome, self.codec)?,
+                Ok(None) | Err(_) => self.session.inbound.mark_overdue(),
+            }
+        }
+        Ok(())
     }
 
     /// Handles `SUBSCRIBE` or `UNSUBSCRIBE`, which wait for the store.

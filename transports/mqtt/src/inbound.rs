@@ -7,8 +7,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
 
-use corriere_core::Value;
 use corriere_core::provider::{Confirmation, MAILBOX_STATE_KEY, Receipt, SendMessage};
+use corriere_core::{Destination, Value};
 use corriere_net::driver::Cost;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason, QoS};
@@ -17,6 +17,9 @@ use crate::codec::Codec;
 use crate::error::Result;
 use crate::link::{Link, Operation, StateKey};
 use crate::message::Publisher;
+
+/// The number of unanswered packets that an at-most-once message is compared with. Clients rarely have more than 20.
+const ORDERED_PACKETS: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -29,6 +32,8 @@ enum Kind {
 struct Response {
     kind: Kind,
     packet_id: NonZeroU16,
+    /// The topic of a `PUBLISH`.
+    topic: Option<Destination>,
     /// `None` until the broker has answered.
     outcome: Option<Result>,
 }
@@ -42,11 +47,19 @@ pub(crate) struct Inbound {
     responses: VecDeque<Response>,
     /// The number of the first element of `responses`.
     first_response: u64,
+    /// The number of a response that took too long. No message waits for another until it has been sent.
+    overdue: Option<u64>,
 }
 
 impl Inbound {
     pub(crate) fn new(publisher: Publisher) -> Self {
-        Self { publisher, received: BTreeSet::new(), responses: VecDeque::new(), first_response: 0 }
+        Self {
+            publisher,
+            received: BTreeSet::new(),
+            responses: VecDeque::new(),
+            first_response: 0,
+            overdue: None,
+        }
     }
 
     /// Restores a packet id of the previous connection.
@@ -54,13 +67,31 @@ impl Inbound {
         self.received.insert(packet_id);
     }
 
+    /// Returns whether `publish` needs no write, and so could overtake a message of its topic that is being stored.
+    pub(crate) fn would_overtake(&mut self, publish: &Publish) -> bool {
+        if publish.packet_id.is_some()
+            || self.responses.is_empty()
+            || self.overdue == Some(self.first_response)
+        {
+            return false;
+        }
+        let Ok(topic) = self.publisher.topic_of(publish) else { return false };
+        let mut recent = self.responses.iter().rev().take(ORDERED_PACKETS);
+        recent.any(|it| it.outcome.is_none() && it.topic.as_ref() == Some(&topic))
+    }
+
+    pub(crate) fn mark_overdue(&mut self) {
+        self.overdue = Some(self.first_response);
+    }
+
     pub(crate) fn publish(&mut self, publish: &Publish, link: &mut Link) -> Result {
         let mut message = self.publisher.decode(publish, link.upstream.now())?;
+        let topic = message.headers().destination.as_ref();
         let operation = match publish.packet_id {
             None => Operation::Publish,
-            Some(id) if publish.qos == QoS::AtLeastOnce => self.enqueue(Kind::Ack, id),
+            Some(id) if publish.qos == QoS::AtLeastOnce => self.enqueue(Kind::Ack, id, topic),
             Some(id) => {
-                let operation = self.enqueue(Kind::Received, id);
+                let operation = self.enqueue(Kind::Received, id, topic);
                 if !self.received.insert(id) {
                     respond_in_turn(operation, link);
                     return Ok(());
@@ -83,7 +114,7 @@ impl Inbound {
     pub(crate) fn release(&mut self, id: NonZeroU16, link: &mut Link) {
         let is_known = self.received.remove(&id);
         let reason = if is_known { PublishAck2Reason::Success } else { PublishAck2Reason::PacketIdNotFound };
-        let operation = self.enqueue(Kind::Complete(reason), id);
+        let operation = self.enqueue(Kind::Complete(reason), id, None);
         if is_known && link.is_durable {
             link.put(operation, StateKey::Received(id), None, None);
         } else {
@@ -91,8 +122,8 @@ impl Inbound {
         }
     }
 
-    fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16) -> Operation {
-        self.responses.push_back(Response { kind, packet_id, outcome: None });
+    fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16, topic: Option<&Destination>) -> Operation {
+        self.responses.push_back(Response { kind, packet_id, topic: topic.cloned(), outcome: None });
         Operation::Respond(self.first_response + self.responses.len() as u64 - 1)
     }
 
@@ -102,7 +133,7 @@ impl Inbound {
         if let Some(response) = self.responses.get_mut((number - self.first_response) as usize) {
             response.outcome = Some(outcome);
         }
-        while let Some(Response { kind, packet_id, outcome: Some(outcome) }) = self.responses.front() {
+        while let Some(Response { kind, packet_id, outcome: Some(outcome), .. }) = self.responses.front() {
             let (kind, packet_id) = (*kind, *packet_id);
             let mut ack = PublishAck { packet_id, ..PublishAck::default() };
             if let Err(error) = outcome {

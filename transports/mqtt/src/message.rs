@@ -63,7 +63,7 @@ impl Publisher {
             message.properties_mut_unchecked().set_unchecked(RETAIN, Value::Boolean(true));
         }
         let headers = message.headers_mut();
-        headers.destination = Some(self.resolve(&publish.topic, properties.and_then(|it| it.topic_alias))?);
+        headers.destination = Some(self.topic_of(publish)?);
         headers.timestamp = now;
         if publish.qos == QoS::AtMostOnce {
             headers.delivery_mode = DeliveryMode::NonPersistent;
@@ -87,8 +87,9 @@ impl Publisher {
         properties
     }
 
-    fn resolve(&mut self, name: &str, alias: Option<NonZeroU16>) -> Result<Destination> {
-        if let Some(alias) = alias {
+    pub(crate) fn topic_of(&mut self, publish: &Publish) -> Result<Destination> {
+        let name: &str = &publish.topic;
+        if let Some(alias) = publish.properties.as_ref().and_then(|it| it.topic_alias) {
             if alias.get() > MAX_ALIASES {
                 return Err(Error::new(
                     Code::InvalidAlias,
