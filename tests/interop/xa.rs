@@ -1,5 +1,5 @@
 //! Tests XA recovery by killing the broker during a Bitronix two-phase commit. See
-//! `java/BitronixRecovery.java`.
+//! `java/activemq5/BitronixRecovery.java`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};

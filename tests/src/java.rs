@@ -182,7 +182,7 @@ fn classes_dir() -> PathBuf {
 fn sources() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/java");
     let mut sources = Vec::new();
-    for directory in [root.join("suite"), root] {
+    for directory in ["suite", "activemq5", "activemq6"].map(|name| root.join(name)) {
         let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         sources.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "java")));
     }
