@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds and runs one client with Debian's libraries. Usage: run.sh LANGUAGE [HOST:PORT]
+# Builds and runs one client. Usage: run.sh LANGUAGE [HOST:PORT]
 set -eu
 cd "$(dirname "$0")"
 language=${1:?usage: run.sh LANGUAGE [HOST:PORT]}
@@ -12,9 +12,8 @@ c) cc c/order.c -lqpid-proton -o "$build/order" && "$build/order" "$@" ;;
 cpp) c++ cpp/order.cpp -lqpid-proton-cpp -o "$build/order" && "$build/order" "$@" ;;
 csharp) mcs csharp/Order.cs -out:"$build/Order.exe" && mono "$build/Order.exe" "$@" ;;
 java)
-    jars=$(printf '/usr/share/java/%s.jar:' activemq-client hawtbuf slf4j-api slf4j-nop \
-        geronimo-jms_1.1_spec geronimo-j2ee-management-1.1-spec)
-    java -cp "$jars" java/Order.java "$@"
+    mvn --batch-mode --quiet --file java/pom.xml package >&2
+    java -jar java/target/order-client.jar ${1:+"--spring.activemq.broker-url=tcp://$1"}
     ;;
 perl) perl perl/order.pl "$@" ;;
 php) php php/order.php "$@" ;;

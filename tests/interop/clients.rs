@@ -25,6 +25,13 @@ async fn place_order(language: &str, scheme: &str) {
     let address = address(&app, scheme);
     let reply = match language {
         "browser" => output_of(Command::new("node").args(["interop/node/order-page.js", &address])),
+        // `run.sh` would call Maven, which may download. `cargo xtask interop` has built the jar.
+        "java" => output_of(Command::new("java").args([
+            "-XX:TieredStopAtLevel=1",
+            "-jar",
+            &format!("{EXAMPLES}/java/target/order-client.jar"),
+            &format!("--spring.activemq.broker-url=tcp://{address}"),
+        ])),
         _ => output_of(Command::new("sh").args([&format!("{EXAMPLES}/run.sh"), language, &address])),
     };
     assert_eq!(reply.trim(), format!(r#"{{"customer":"{language}","total_cents":500}}"#));

@@ -1,7 +1,8 @@
 //! Runs the Java programs in `interop/java`, including a real ActiveMQ broker.
 //!
-//! The programs are compiled once per test binary. They depend on several Debian packages, which
-//! `cargo xtask interop` installs when run with sufficient privileges.
+//! The programs in `activemq6` use the ActiveMQ 6 client, Spring Boot 4 and Camel from Maven Central. Those in
+//! `activemq5` use Debian's ActiveMQ 5 and Spring 4. `cargo xtask interop` installs both stacks. The programs of a
+//! stack are compiled once per test binary.
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
@@ -16,14 +17,10 @@ use std::time::{Duration, Instant};
 
 use crate::process::KillOnDrop;
 
-/// Debian packages required by the Java programs.
-const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
-                        libspring-messaging-java libslf4j-java libjackson2-databind-java libbtm-java \
-                        libgeronimo-j2ee-connector-1.5-spec-java libcommons-pool2-java libprotobuf-java";
+const INSTALL_HINT: &str = "these tests need Java and ActiveMQ, which `cargo xtask interop` installs";
 
-/// The jars on the class path, as named in Debian's `/usr/share/java`. They provide ActiveMQ, Spring and
-/// their dependencies.
-const JARS: &[&str] = &[
+/// ActiveMQ 5, Spring 4 and their dependencies, as named in Debian's `/usr/share/java`.
+const DEBIAN_JARS: &[&str] = &[
     "activemq-broker",
     "activemq-client",
     "activemq-kahadb-store",
@@ -34,7 +31,6 @@ const JARS: &[&str] = &[
     "activemq-ra",
     "aopalliance",
     "btm",
-    "commons-pool2",
     "geronimo-j2ee-connector-1.5-spec",
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",
@@ -56,14 +52,15 @@ const JARS: &[&str] = &[
     "spring3-jms",
 ];
 
-/// Builds the `java` command that runs `class`.
+/// Builds the `java` command that runs `class` on the stack whose directory has its source.
 ///
 /// # Panics
 /// Panics with installation instructions if the programs cannot be compiled.
 #[must_use]
 pub fn command(class: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
+    let stack = Stack::of(class);
     let mut command = Command::new("java");
-    command.args(["-Xmx512m", "-Dfile.encoding=UTF-8", "-cp", class_path(), class]).args(arguments);
+    command.args(["-Xmx512m", "-Dfile.encoding=UTF-8", "-cp", stack.class_path(), class]).args(arguments);
     command
 }
 
@@ -73,7 +70,7 @@ pub fn command(class: &str, arguments: &[impl AsRef<OsStr>]) -> Command {
 /// Panics with installation instructions if the process cannot be started.
 #[must_use]
 pub fn start(command: &mut Command) -> Child {
-    command.spawn().unwrap_or_else(|error| panic!("cannot start java ({error}); {}", install_hint()))
+    command.spawn().unwrap_or_else(|error| panic!("cannot start java ({error}); {INSTALL_HINT}"))
 }
 
 /// Waits for `child` to exit. On timeout, kills it and returns `None`.
@@ -130,8 +127,8 @@ impl ActiveMq {
         let url = lines.find_map(|line| {
             line.unwrap().strip_prefix("url ").and_then(|url| url.split('?').next()).map(str::to_owned)
         });
-        let url = url
-            .unwrap_or_else(|| panic!("ActiveMQ failed to start, see the output above; {}", install_hint()));
+        let url =
+            url.unwrap_or_else(|| panic!("ActiveMQ failed to start, see the output above; {INSTALL_HINT}"));
         Self { _process: KillOnDrop(process), url }
     }
 
@@ -147,27 +144,78 @@ impl ActiveMq {
     }
 }
 
-/// Compiles the programs on first use and returns their class path.
-fn class_path() -> &'static str {
-    static CLASS_PATH: OnceLock<String> = OnceLock::new();
-    CLASS_PATH.get_or_init(|| {
-        let jars: Vec<String> = JARS.iter().map(|jar| format!("/usr/share/java/{jar}.jar")).collect();
-        let jars = jars.join(":");
-        let classes = classes_dir();
+/// A version of ActiveMQ with the libraries of its time.
+#[derive(Clone, Copy)]
+enum Stack {
+    ActiveMq5,
+    ActiveMq6,
+}
+
+impl Stack {
+    fn of(class: &str) -> Self {
+        let file = format!("{}.java", class.trim_start_matches("suite."));
+        if source_dir(Self::ActiveMq5.name()).join(file).exists() { Self::ActiveMq5 } else { Self::ActiveMq6 }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::ActiveMq5 => "activemq5",
+            Self::ActiveMq6 => "activemq6",
+        }
+    }
+
+    fn jms_package(self) -> &'static str {
+        match self {
+            Self::ActiveMq5 => "javax.jms",
+            Self::ActiveMq6 => "jakarta.jms",
+        }
+    }
+
+    fn jars(self) -> String {
+        match self {
+            Self::ActiveMq5 => {
+                let jars: Vec<_> =
+                    DEBIAN_JARS.iter().map(|jar| format!("/usr/share/java/{jar}.jar")).collect();
+                jars.join(":")
+            }
+            Self::ActiveMq6 => {
+                // The test binary is in `<target>/<profile>/deps`.
+                let binary = std::env::current_exe().unwrap();
+                let directory = binary.ancestors().nth(3).unwrap().join(self.name());
+                assert!(directory.exists(), "{} is missing; {INSTALL_HINT}", directory.display());
+                format!("{}/*", directory.display())
+            }
+        }
+    }
+
+    /// Compiles the programs on first use and returns their class path.
+    fn class_path(self) -> &'static str {
+        static CLASS_PATHS: [OnceLock<String>; 2] = [OnceLock::new(), OnceLock::new()];
+        CLASS_PATHS[self as usize].get_or_init(|| self.compile())
+    }
+
+    fn compile(self) -> String {
+        let (jars, classes) = (self.jars(), classes_dir().join(self.name()));
         if classes.exists() {
             fs::remove_dir_all(&classes).unwrap();
         }
         fs::create_dir_all(&classes).unwrap();
         let mut command = Command::new("javac");
-        command.args(["-encoding", "UTF-8", "-nowarn", "-cp", &jars, "-d"]).arg(&classes).args(sources());
-        let output = command
-            .output()
-            .unwrap_or_else(|error| panic!("cannot start javac ({error}); {}", install_hint()));
-        assert!(output.status.success(), "{}\n{}", String::from_utf8_lossy(&output.stderr), install_hint());
-        // `cargo xtask interop` builds this jar in the target directory.
-        let pool = classes.ancestors().nth(3).unwrap().join("activemq-jms-pool.jar");
-        format!("{}:{jars}:{}", classes.display(), pool.display())
-    })
+        command.args(["-J-XX:TieredStopAtLevel=1", "-encoding", "UTF-8", "-nowarn", "-proc:none"]);
+        command.args(["-cp", &jars, "-d"]).arg(&classes).args(sources(self.name()));
+        // Both stacks run the suite, and JMS has a different package name in each.
+        for source in sources("suite") {
+            let text = fs::read_to_string(&source).unwrap().replace("jakarta.jms", self.jms_package());
+            let copy = classes.join(source.file_name().unwrap());
+            fs::write(&copy, text).unwrap();
+            command.arg(copy);
+        }
+        let output =
+            command.output().unwrap_or_else(|error| panic!("cannot start javac ({error}); {INSTALL_HINT}"));
+        assert!(output.status.success(), "{}\n{INSTALL_HINT}", String::from_utf8_lossy(&output.stderr));
+        // The source directory has the programs' property files.
+        format!("{}:{}:{jars}", classes.display(), source_dir(self.name()).display())
+    }
 }
 
 /// Returns the directory for compiled classes. Each test binary uses a separate directory because the
@@ -179,16 +227,11 @@ fn classes_dir() -> PathBuf {
     binary.parent().and_then(Path::parent).unwrap().join("java-classes").join(name)
 }
 
-fn sources() -> Vec<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/java");
-    let mut sources = Vec::new();
-    for directory in ["suite", "activemq5", "activemq6"].map(|name| root.join(name)) {
-        let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-        sources.extend(files.filter(|path| path.extension().is_some_and(|extension| extension == "java")));
-    }
-    sources
+fn source_dir(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/java").join(name)
 }
 
-fn install_hint() -> String {
-    format!("these tests need Java and ActiveMQ: apt-get install --no-install-recommends {PACKAGES}")
+fn sources(directory: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(source_dir(directory)).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "java")).collect()
 }

@@ -3,10 +3,11 @@
 //!
 //! These tests are marked `#[ignore]` and start the programs themselves. They fail if a program is missing.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{panic, thread};
 
 use anyhow::{Context, Result, ensure};
-use xshell::{Shell, cmd};
+use xshell::{Cmd, Shell, cmd};
 
 use crate::programs::{install_from_conda_forge, succeeds};
 use crate::tiers::Tier;
@@ -90,6 +91,10 @@ const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
 /// The file that pins Kafka and Spring Kafka.
 const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
+/// The file that pins the ActiveMQ 6 client, Spring Boot and Camel.
+const CLIENTS_POM: &str = "tests/interop/java/activemq6/pom.xml";
+const EXAMPLE_POM: &str = "examples/clients/java/pom.xml";
+const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
@@ -102,14 +107,18 @@ const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
-    deny::run(workspace)?;
-    book::run(workspace)?;
     install_missing(shell, |_| true)?;
-    install_nats(workspace)?;
-    install_node_packages(shell)?;
-    install_kafka(workspace)?;
-    build_jar(workspace, "build-pool.sh", "activemq-jms-pool.jar", "the connection pool of ActiveMQ 5.17")?;
-    build_jar(workspace, "build-axis.sh", "axis-jms.jar", "the JMS transport of Axis 1.4")?;
+    thread::scope(|scope| {
+        // Maven mostly waits for downloads, so it runs beside the other steps.
+        let (maven_shell, target) = (shell.clone(), workspace.metadata.target_directory.as_std_path());
+        let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
+        deny::run(workspace)?;
+        book::run(workspace)?;
+        install_nats(workspace)?;
+        install_node_packages(shell)?;
+        build_axis_transport(workspace)?;
+        downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+    })?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored", "--skip", ARTEMIS_TEST]);
@@ -127,12 +136,9 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 /// Runs the conformance suite on Artemis.
 pub(crate) fn run_on_artemis(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
-    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))?;
+    install_maven(shell)?;
     let jars = workspace.metadata.target_directory.join("artemis");
-    // The jars of an earlier version would stay on the class path.
-    shell.remove_path(&jars)?;
-    cmd!(shell, "mvn -q -B -f tests/providers/artemis/pom.xml {COPY_JARS_GOAL} -DoutputDirectory={jars}")
-        .run()?;
+    copy_jars(shell, ARTEMIS_POM, jars.as_std_path())?;
     let suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", ARTEMIS_TEST]);
     run_tests(suite.env("CORRIERE_ARTEMIS", jars))
 }
@@ -177,20 +183,42 @@ pub(crate) fn install_build_tools(shell: &Shell) -> Result<()> {
     })
 }
 
-/// Copies the jars of Kafka and Spring Kafka from Maven Central to `kafka` in the target directory, unless an earlier
-/// run has copied the same versions.
+/// Copies the jars of Kafka and Spring Kafka to `kafka` in the target directory.
 pub(crate) fn install_kafka(workspace: &Workspace) -> Result<()> {
-    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("kafka"));
-    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))?;
-    let (pom, marker) = (shell.read_file(KAFKA_POM)?, directory.join("pom.xml"));
-    if shell.read_file(&marker).is_ok_and(|installed| installed == pom) {
+    install_maven(&workspace.shell)?;
+    copy_jars(&workspace.shell, KAFKA_POM, workspace.metadata.target_directory.join("kafka").as_std_path())
+}
+
+fn install_maven(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))
+}
+
+/// Copies the jars that the tests need to the directory `target`, and builds the Java client of the examples.
+fn install_from_maven_central(shell: &Shell, target: &Path) -> Result<()> {
+    copy_jars(shell, KAFKA_POM, &target.join("kafka"))?;
+    copy_jars(shell, CLIENTS_POM, &target.join("activemq6"))?;
+    maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
+}
+
+/// Copies the dependencies of `pom` from Maven Central to `directory`, unless an earlier run has copied the same
+/// versions.
+fn copy_jars(shell: &Shell, pom: &str, directory: &Path) -> Result<()> {
+    let (wanted, marker) = (shell.read_file(pom)?, directory.join("pom.xml"));
+    if shell.read_file(&marker).is_ok_and(|installed| installed == wanted) {
         return Ok(());
     }
-    shell.remove_path(&directory)?;
-    cmd!(shell, "mvn --batch-mode --quiet --file {KAFKA_POM} {COPY_JARS_GOAL} -DoutputDirectory={directory}")
+    // The jars of an earlier version would stay on the class path.
+    shell.remove_path(directory)?;
+    maven(shell, pom)
+        .arg(COPY_JARS_GOAL)
+        .arg(format!("-DoutputDirectory={}", directory.display()))
         .run()
-        .with_context(|| format!("cannot download the jars listed in {KAFKA_POM}"))?;
-    Ok(shell.write_file(marker, pom)?)
+        .with_context(|| format!("cannot download the jars listed in {pom}"))?;
+    Ok(shell.write_file(marker, wanted)?)
+}
+
+fn maven<'a>(shell: &'a Shell, pom: &str) -> Cmd<'a> {
+    cmd!(shell, "mvn --batch-mode --quiet --file {pom}")
 }
 
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
@@ -246,15 +274,15 @@ fn install_node_packages(shell: &Shell) -> Result<()> {
         .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
 }
 
-/// Builds a jar from a Debian source package, unless an earlier run has built it.
-fn build_jar(workspace: &Workspace, script: &str, name: &str, content: &str) -> Result<()> {
-    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join(name));
+/// Builds Axis's JMS transport from Debian's source package, unless an earlier run has built it.
+fn build_axis_transport(workspace: &Workspace) -> Result<()> {
+    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join("axis-jms.jar"));
     if jar.exists() {
         return Ok(());
     }
-    cmd!(shell, "sh tests/interop/java/{script} {jar}")
+    cmd!(shell, "sh tests/interop/java/build-axis.sh {jar}")
         .run()
-        .with_context(|| format!("cannot build {content}; copy its jar to {jar}"))
+        .with_context(|| format!("cannot build the JMS transport of Axis 1.4; copy its jar to {jar}"))
 }
 
 /// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.

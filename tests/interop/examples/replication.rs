@@ -131,3 +131,18 @@ fn rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_termina
     let output = java.wait();
     assert_eq!(output.code, Some(0), "{output:?}");
 }
+
+#[test]
+#[ignore = "needs Java and Spring Boot; run `cargo xtask interop`"]
+fn spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers() {
+    let mut cluster = Cluster::start();
+    let url = format!("--spring.activemq.broker-url={}", cluster.url());
+    let mut shop = Program::spawn(tempfile::tempdir().unwrap(), &mut java::command("BootShop", &[url]));
+    for (step, fault) in [Fault::Terminate, Fault::Wipe].into_iter().enumerate() {
+        shop.write_input(&format!("step {step}\n"));
+        shop.wait_for_line(&format!("working after step {step}"));
+        cluster.inject(fault);
+    }
+    let output = shop.wait();
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
+}

@@ -1,8 +1,8 @@
 import com.fasterxml.jackson.databind.ObjectMapper;
+import jakarta.jms.*;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Scanner;
-import javax.jms.*;
 import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.command.ActiveMQDestination;
 import org.apache.activemq.command.ActiveMQMessage;

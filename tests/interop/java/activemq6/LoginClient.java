@@ -1,5 +1,5 @@
-import javax.jms.Connection;
-import javax.jms.JMSException;
+import jakarta.jms.Connection;
+import jakarta.jms.JMSException;
 
 /**
  * Logs in once for each group of arguments, sends and receives a message, and prints each outcome on one line.

@@ -1,4 +1,5 @@
 import com.fasterxml.jackson.databind.ObjectMapper;
+import jakarta.jms.*;
 import java.io.ByteArrayOutputStream;
 import java.io.ObjectOutputStream;
 import java.io.PrintStream;
@@ -6,7 +7,6 @@ import java.util.Collections;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.TreeMap;
-import javax.jms.*;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
 /** The OpenWire client of `matrix.rs`. Usage: MatrixClient NAME HOST:PORT send|receive PROTOCOL... */

@@ -1,5 +1,5 @@
-import javax.jms.Message;
-import javax.jms.TextMessage;
+import jakarta.jms.Message;
+import jakarta.jms.TextMessage;
 import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.command.ActiveMQQueue;
 import org.apache.activemq.command.ActiveMQTopic;
@@ -54,7 +54,7 @@ public final class TemplateApp {
     private static String text(Message message) {
         try {
             return message == null ? "null" : ((TextMessage) message).getText();
-        } catch (javax.jms.JMSException error) {
+        } catch (jakarta.jms.JMSException error) {
             return error.toString();
         }
     }

@@ -5,13 +5,13 @@ import static suite.TestContext.assertTrue;
 import static suite.TestContext.receiveNext;
 import static suite.TestContext.waitUntil;
 
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.Queue;
+import jakarta.jms.Session;
+import jakarta.jms.TemporaryQueue;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.Queue;
-import javax.jms.Session;
-import javax.jms.TemporaryQueue;
 import org.apache.activemq.ActiveMQConnection;
 import org.apache.activemq.advisory.AdvisorySupport;
 import org.apache.activemq.advisory.ConsumerEventSource;

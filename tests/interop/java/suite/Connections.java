@@ -5,6 +5,13 @@ import static suite.TestContext.assertThrows;
 import static suite.TestContext.assertEquals;
 import static suite.TestContext.expectTexts;
 
+import jakarta.jms.Connection;
+import jakarta.jms.DeliveryMode;
+import jakarta.jms.InvalidClientIDException;
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.Session;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Set;
@@ -14,13 +21,6 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
-import javax.jms.Connection;
-import javax.jms.DeliveryMode;
-import javax.jms.InvalidClientIDException;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.MessageProducer;
-import javax.jms.Session;
 import org.apache.activemq.ActiveMQConnection;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
@@ -109,7 +109,7 @@ final class Connections {
         for (String text : new String[] {"one", "two", "three"}) {
             Session session = connection.createSession(true, Session.SESSION_TRANSACTED);
             connection.start();
-            javax.jms.Queue queue = session.createTemporaryQueue();
+            jakarta.jms.Queue queue = session.createTemporaryQueue();
             session.createProducer(queue).send(session.createTextMessage(text));
             session.commit();
             expectTexts(session.createConsumer(queue), text);

@@ -7,15 +7,15 @@ import static suite.TestContext.assertEquals;
 import static suite.TestContext.receiveNext;
 import static suite.TestContext.expectTexts;
 
-import javax.jms.Connection;
-import javax.jms.InvalidClientIDException;
-import javax.jms.InvalidDestinationException;
-import javax.jms.JMSException;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.MessageProducer;
-import javax.jms.Session;
-import javax.jms.Topic;
+import jakarta.jms.Connection;
+import jakarta.jms.InvalidClientIDException;
+import jakarta.jms.InvalidDestinationException;
+import jakarta.jms.JMSException;
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.Session;
+import jakarta.jms.Topic;
 import org.apache.activemq.ActiveMQConnection;
 import org.apache.activemq.transport.TransportFilter;
 

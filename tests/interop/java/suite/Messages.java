@@ -5,6 +5,18 @@ import static suite.TestContext.assertEquals;
 import static suite.TestContext.receiveNext;
 import static suite.TestContext.text;
 
+import jakarta.jms.BytesMessage;
+import jakarta.jms.Connection;
+import jakarta.jms.DeliveryMode;
+import jakarta.jms.MapMessage;
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.ObjectMessage;
+import jakarta.jms.Queue;
+import jakarta.jms.Session;
+import jakarta.jms.StreamMessage;
+import jakarta.jms.TextMessage;
 import java.io.Serializable;
 import java.util.Arrays;
 import java.util.Collections;
@@ -13,18 +25,6 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Random;
-import javax.jms.BytesMessage;
-import javax.jms.Connection;
-import javax.jms.DeliveryMode;
-import javax.jms.MapMessage;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.MessageProducer;
-import javax.jms.ObjectMessage;
-import javax.jms.Queue;
-import javax.jms.Session;
-import javax.jms.StreamMessage;
-import javax.jms.TextMessage;
 
 /** Tests that bodies, headers and properties arrive unchanged. */
 final class Messages {
@@ -140,7 +140,7 @@ final class Messages {
         assertEquals(new byte[] {1, 2, 3}, received.readObject(), "the bytes");
         assertEquals(null, received.readObject(), "the null");
         assertEquals(40_000, received.readString().length(), "the length of the long string");
-        TestContext.assertThrows(javax.jms.MessageEOFException.class, "reading past the end", received::readObject);
+        TestContext.assertThrows(jakarta.jms.MessageEOFException.class, "reading past the end", received::readObject);
     }
 
     private static void bytes(Channel channel) throws Exception {

@@ -4,11 +4,11 @@ import static suite.TestContext.assertEquals;
 import static suite.TestContext.assertTrue;
 import static suite.TestContext.expectTexts;
 
+import jakarta.jms.Message;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.Session;
 import java.util.ArrayList;
 import java.util.List;
-import javax.jms.Message;
-import javax.jms.MessageProducer;
-import javax.jms.Session;
 
 /** Tests of destination policies. {@code Broker.java} and {@code policies.toml} configure the queues of these cases. */
 final class Policies {

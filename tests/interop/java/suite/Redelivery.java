@@ -5,21 +5,21 @@ import static suite.TestContext.assertDeliveryCount;
 import static suite.TestContext.assertEquals;
 import static suite.TestContext.receiveNext;
 
+import jakarta.jms.Connection;
+import jakarta.jms.DeliveryMode;
+import jakarta.jms.Destination;
+import jakarta.jms.JMSException;
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageListener;
+import jakarta.jms.MessageProducer;
+import jakarta.jms.Session;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
-import javax.jms.Connection;
-import javax.jms.DeliveryMode;
-import javax.jms.Destination;
-import javax.jms.JMSException;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.MessageListener;
-import javax.jms.MessageProducer;
-import javax.jms.Session;
 import org.apache.activemq.ActiveMQConnection;
 import org.apache.activemq.ActiveMQSession;
 import org.apache.activemq.command.ActiveMQMessage;
@@ -451,7 +451,7 @@ final class Redelivery {
         TestContext.waitUntil("the release of the client id", () -> {
             try {
                 return next.add(context.connectAs(context.name(), ""));
-            } catch (javax.jms.InvalidClientIDException inUse) {
+            } catch (jakarta.jms.InvalidClientIDException inUse) {
                 return false;
             }
         });

@@ -7,16 +7,16 @@ import static suite.TestContext.assertTrue;
 import static suite.TestContext.expectTexts;
 import static suite.TestContext.receiveNext;
 
+import jakarta.jms.JMSException;
+import jakarta.jms.Message;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.MessageFormatException;
+import jakarta.jms.Queue;
+import jakarta.jms.Session;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
-import javax.jms.JMSException;
-import javax.jms.Message;
-import javax.jms.MessageConsumer;
-import javax.jms.MessageFormatException;
-import javax.jms.Queue;
-import javax.jms.Session;
 import org.apache.activemq.command.ActiveMQMessage;
 
 /** Tests of the properties that control whether and when the broker delivers a message. */

@@ -13,10 +13,10 @@ import java.util.concurrent.TimeoutException;
  * A broker compatibility suite for the ActiveMQ client. Prints {@code ok NAME} or {@code FAILED NAME:
  * reason} for each case, and exits with a non-zero status if any case fails.
  *
- * <p>Usage: {@code java suite.Suite URL [--peer corriere|activemq] [--dead-letters individual|shared]
+ * <p>Usage: {@code java suite.CurrentSuite URL [--peer corriere|activemq] [--dead-letters individual|shared]
  * [--priorities on|off] [CASE...]}. The options select the expected behaviour where brokers differ.
  */
-public final class Suite {
+final class Suite {
     private static final long CASE_TIMEOUT_SECONDS = 120;
 
     interface Case {
@@ -25,32 +25,14 @@ public final class Suite {
 
     private final Map<String, Case> cases = new LinkedHashMap<>();
 
-    private Suite() {
-        Messages.addTo(this);
-        Acknowledgements.addTo(this);
-        AckModeMatrix.addTo(this);
-        Transactions.addTo(this);
-        Redelivery.addTo(this);
-        Policies.addTo(this);
-        Scheduling.addTo(this);
-        XaTransactions.addTo(this);
-        SpringContainers.addTo(this);
-        Advisories.addTo(this);
-        Consumers.addTo(this);
-        TemporaryDestinations.addTo(this);
-        Topics.addTo(this);
-        Routing.addTo(this);
-        DurableSubscriptions.addTo(this);
-        Connections.addTo(this);
-    }
-
     void add(String name, Case test) {
         if (cases.put(name, test) != null) {
             throw new IllegalArgumentException("duplicate case name: " + name);
         }
     }
 
-    public static void main(String[] arguments) {
+    /** Runs the cases that the command line selects, and exits. */
+    void runAndExit(String[] arguments) {
         List<String> names = new ArrayList<>();
         BrokerUnderTest broker;
         try {
@@ -61,7 +43,7 @@ public final class Suite {
             return;
         }
         // Exit explicitly, because a hung connection may leave client threads running.
-        System.exit(new Suite().run(broker, names) ? 0 : 1);
+        System.exit(run(broker, names) ? 0 : 1);
     }
 
     private boolean run(BrokerUnderTest broker, List<String> names) {

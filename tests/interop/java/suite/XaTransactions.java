@@ -7,12 +7,12 @@ import static suite.TestContext.assertTrue;
 import static suite.TestContext.expectTexts;
 import static suite.TestContext.receiveNext;
 
+import jakarta.jms.JMSException;
+import jakarta.jms.MessageConsumer;
+import jakarta.jms.XAConnection;
+import jakarta.jms.XASession;
 import java.util.List;
 import java.util.UUID;
-import javax.jms.JMSException;
-import javax.jms.MessageConsumer;
-import javax.jms.XAConnection;
-import javax.jms.XASession;
 import javax.transaction.xa.XAException;
 import javax.transaction.xa.XAResource;
 import javax.transaction.xa.Xid;
