@@ -46,8 +46,8 @@ impl Driver for KafkaDriver {
         Capability::SharedSubscriptions,
         Capability::TemporaryDestinations,
     ];
-    // A rebalance waits for what the workers have prefetched. librdkafka's own buffer hides the network's latency.
-    const PREFETCH: u32 = 64;
+    // A rebalance waits for what the workers have prefetched, so a slow handler must prefetch little.
+    const PREFETCH: Option<u32> = None;
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)

@@ -1,6 +1,7 @@
 //! Parses `kafka:` URLs, and builds the properties of the clients.
 
 use std::fmt;
+use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, ProviderError};
 use corriere_core::user_info::redact_user_info;
@@ -14,6 +15,8 @@ pub(crate) const TLS_SCHEME: &str = "kafka+ssl";
 
 /// librdkafka's default, which is slightly below that of a broker.
 pub(crate) const DEFAULT_MAX_RECORD_BYTES: usize = 1_000_000;
+/// librdkafka's default for `max.poll.interval.ms`.
+const DEFAULT_POLL_INTERVAL_MILLIS: u64 = 300_000;
 
 /// The properties that a URL can override.
 const DEFAULTS: &[(&str, &str)] = &[
@@ -173,6 +176,12 @@ impl Settings {
             properties.set("ssl.key.location", key.to_string_lossy());
         }
         Ok(properties)
+    }
+
+    /// Returns the time for which a group waits until a member has given up its partitions.
+    pub(crate) fn rebalance_timeout(&self) -> Duration {
+        let millis = self.properties.get("max.poll.interval.ms").and_then(|value| value.parse().ok());
+        Duration::from_millis(millis.unwrap_or(DEFAULT_POLL_INTERVAL_MILLIS))
     }
 
     pub(crate) fn unreachable(&self, reason: String) -> ProviderError {

@@ -28,8 +28,9 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// subscriptions in the client. It always rejects a selector on a queue.
     const CAPABILITIES: &'static [Capability];
 
-    /// The number of messages that each worker of a listener prefetches, unless the listener sets `prefetch`.
-    const PREFETCH: u32 = 250;
+    /// The number of messages that each worker of a listener prefetches, unless the listener sets `prefetch`. With
+    /// `None`, the number adapts to the handler's speed, so [`Window::prefetch`] keeps changing.
+    const PREFETCH: Option<u32> = Some(250);
 
     /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected
     /// composite destinations, virtual and advisory topics, consumer priorities and wildcards in queue names.

@@ -67,7 +67,7 @@ impl<D: Driver> Provider for KitProvider<D> {
     }
 
     fn fixed_prefetch(&self) -> Option<u32> {
-        Some(D::PREFETCH)
+        D::PREFETCH
     }
 
     async fn connect(

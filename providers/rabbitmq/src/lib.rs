@@ -46,7 +46,7 @@ impl Driver for Endpoint {
     ];
     /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a much smaller size
     /// would limit the throughput of fast handlers.
-    const PREFETCH: u32 = 250;
+    const PREFETCH: Option<u32> = Some(250);
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)

@@ -30,8 +30,8 @@ use crate::{error, names};
 /// The time between commits while records are being settled.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a rebalance waits for the workers to settle a partition's records, and then for its last commit.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a handover or a durable acknowledgement waits for its commit.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receive that does not wait for messages still waits to join the group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a member stays in its group without consumers. By default, a broker delays a new join by 3 s.
@@ -228,7 +228,9 @@ impl KafkaReceiver {
 
     /// Stops delivering from the partitions `ids`, and hands them over once the workers have finished with them.
     async fn revoke(&mut self, ids: &[i32], window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        let deadline = *self.handover_deadline.get_or_insert_with(|| Instant::now() + HANDOVER_TIMEOUT);
+        let patience = self.cluster.settings.rebalance_timeout();
+        let deadline = *self.handover_deadline.get_or_insert_with(|| Instant::now() + patience);
+        self.take_back(window.withdraw(|tag| ids.contains(&tag.partition)));
         let mut is_busy = false;
         for partition in self.partitions.iter_mut().filter(|partition| ids.contains(&partition.id)) {
             partition.is_revoked = true;
@@ -251,7 +253,7 @@ impl KafkaReceiver {
         let revoked = self.partitions.extract_if(.., |partition| partition.is_revoked);
         let commit: Commit =
             revoked.map(|partition| (partition.id, partition.ledger.final_checkpoint())).collect();
-        match timeout(HANDOVER_TIMEOUT, self.commit_last(commit)).await {
+        match timeout(COMMIT_TIMEOUT, self.commit_last(commit)).await {
             Ok(result) => result,
             Err(_) => {
                 tracing::warn!(

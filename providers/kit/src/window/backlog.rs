@@ -209,13 +209,18 @@ impl<T> Backlog<T> {
 
     /// Removes the waiting entries whose tags match. The caller must relocate them.
     pub(super) fn extract(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
+        let mut entries = self.extract_deliverable(&mut matches);
+        let rejected = self.rejected.extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
+        entries.extend(rejected.map(|(_, (entry, _))| entry));
+        entries
+    }
+
+    fn extract_deliverable(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
         let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming.tag));
         entries.extend(ready.map(|(_, entry)| entry));
         let delayed = self.delayed.extract_if(.., |_, entry| matches(&entry.incoming.tag));
         entries.extend(delayed.map(|(_, entry)| entry));
-        let rejected = self.rejected.extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
-        entries.extend(rejected.map(|(_, (entry, _))| entry));
         entries
     }
 
@@ -228,8 +233,19 @@ impl<T> Backlog<T> {
 
     /// Removes the ready messages, and returns them in order of arrival with their current counts.
     pub(crate) fn take_ready(&mut self) -> Vec<Incoming<T>> {
+        let entries = take(&mut self.ready).into_values().collect();
+        self.give_back(entries)
+    }
+
+    /// Removes the ready and the delayed messages whose tags match, and returns them with their current counts.
+    pub(super) fn withdraw(&mut self, matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
+        let entries = self.extract_deliverable(matches);
+        self.give_back(entries)
+    }
+
+    fn give_back(&mut self, entries: Vec<Entry<T>>) -> Vec<Incoming<T>> {
         let mut messages = Vec::new();
-        for entry in take(&mut self.ready).into_values() {
+        for entry in entries {
             let Some(mut entry) = self.relocate(entry, Place::Outside) else { continue };
             entry.incoming.is_redelivered = entry.delivery_count() > 1;
             entry.incoming.failures = entry.attempts.failures() - entry.incoming.requeues;

@@ -151,6 +151,14 @@ impl<T> Window<T> {
         entries.filter(|entry| !entry.is_revoked).map(|entry| &entry.incoming.tag)
     }
 
+    /// Takes back the matching messages that wait for a consumer, their key or a redelivery, so that another process
+    /// can continue with them. Their [`failures`](Incoming::failures) are up to date, and their order is arbitrary.
+    pub fn withdraw(&mut self, matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
+        let messages = self.backlog.withdraw(matches);
+        self.assign_ready();
+        messages
+    }
+
     /// Forgets the messages that the broker has taken back, for example in a rebalance. The kit does not redeliver,
     /// release or acknowledge them. A consumer that has already prefetched one still processes it.
     pub fn revoke(&mut self, mut is_revoked: impl FnMut(&T) -> bool) {

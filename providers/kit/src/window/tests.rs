@@ -110,6 +110,16 @@ fn revoked_message_cannot_be_acknowledged_durably() {
 }
 
 #[test]
+fn only_waiting_messages_are_withdrawn_and_they_keep_their_attempts() {
+    let mut window = window(false);
+    push(&mut window, &["a1", "a2", "b1"]);
+    settle(&mut window, 1, 1, retry_in_an_hour());
+    let withdrawn = window.withdraw(|_| true).into_iter().map(|incoming| (incoming.tag, incoming.failures));
+    assert_eq!(withdrawn.collect::<BTreeMap<_, _>>(), BTreeMap::from([("a1", 1), ("a2", 0)]));
+    assert_eq!(Vec::from_iter(window.tags()), [&"b1"]);
+}
+
+#[test]
 fn delay_for_a_full_destination_ends_with_its_consumer() {
     let mut window = window(true);
     push(&mut window, &["a", "b"]);
