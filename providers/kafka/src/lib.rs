@@ -39,6 +39,7 @@ impl Driver for KafkaDriver {
     const NAME: &'static str = error::BROKER_NAME;
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
+        Capability::DurableAcknowledge,
         Capability::DurableSubscriptions,
         Capability::MessageGroups,
         Capability::RetroactiveConsumers,

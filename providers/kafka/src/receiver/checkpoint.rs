@@ -1,5 +1,7 @@
 //! What the owner of a partition commits: an offset, and metadata for the next owner.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 /// The default of a broker's `offset.metadata.max.bytes`.
@@ -36,6 +38,22 @@ impl Checkpoint {
         }
     }
 
+    /// Returns the settled ranges above `offset`, in ascending order.
+    pub(super) fn settled_ranges(&self) -> impl Iterator<Item = Range<i64>> {
+        let mut end = self.offset;
+        self.settled.iter().map(move |&(distance, length)| {
+            let start = end.saturating_add(distance);
+            end = start.saturating_add(length);
+            start..end
+        })
+    }
+
+    /// Returns `true` if the next owner would skip the record at `offset`.
+    pub(super) fn covers(&self, offset: i64) -> bool {
+        let stored = Self::parse(self.offset, &self.to_metadata());
+        offset < stored.offset || stored.settled_ranges().any(|range| range.contains(&offset))
+    }
+
     /// Returns the commit's metadata. The highest entries are omitted if it is too long, which can only repeat work.
     pub(super) fn to_metadata(&self) -> String {
         let mut fitted = self.clone();
@@ -67,5 +85,6 @@ mod tests {
         assert!(metadata.len() <= MAX_METADATA_BYTES);
         assert_eq!(Checkpoint::parse(7, &metadata).failures, long.failures);
         assert_eq!(Checkpoint::parse(0, &metadata), Checkpoint::default());
+        assert_eq!([6, 7, 8, 10_000].map(|offset| long.covers(offset)), [true, false, true, false]);
     }
 }

@@ -18,6 +18,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::checkpoint::Checkpoint;
 use self::ledger::Ledger;
 use self::member::{Commit, Member, Rebalance};
 use self::partition::Partition;
@@ -173,6 +174,11 @@ impl KafkaReceiver {
             return;
         }
         self.next_commit = now + COMMIT_INTERVAL;
+        self.start_commit();
+    }
+
+    /// Starts to commit the partitions that have changed, unless a commit is in flight.
+    fn start_commit(&mut self) {
         if self.commit.is_some() {
             return;
         }
@@ -200,6 +206,23 @@ impl KafkaReceiver {
             }
             Err(error) => self.tolerate(&error),
         }
+    }
+
+    /// Commits until Kafka has the current state of the partition `id`. Returns that state, or `None` if the partition
+    /// has been lost. This method is cancel safe.
+    async fn commit_now(&mut self, id: i32) -> Result<Option<Checkpoint>, ProviderError> {
+        while !self.member.is_evicted() {
+            let Some(partition) = self.partition(id) else { break };
+            if partition.ledger.checkpoint().is_none() {
+                return Ok(Some(partition.ledger.final_checkpoint()));
+            }
+            self.start_commit();
+            self.finish_commit().await?;
+            if self.has_commit_failed {
+                sleep(COMMIT_INTERVAL).await;
+            }
+        }
+        Ok(None)
     }
 
     async fn assign(&mut self, ids: &[i32]) -> KafkaResult<()> {
@@ -373,6 +396,17 @@ impl Receiver for KafkaReceiver {
             }
         }
         Ok(())
+    }
+
+    async fn acknowledge_durably(
+        &mut self,
+        tag: Tag,
+        window: &mut Window<Tag>,
+    ) -> Result<bool, ProviderError> {
+        let Tag { partition, offset, .. } = tag;
+        self.acknowledge(vec![tag], window).await?;
+        let committed = timeout(COMMIT_TIMEOUT, self.commit_now(partition)).await.unwrap_or(Ok(None))?;
+        Ok(committed.is_some_and(|checkpoint| checkpoint.covers(offset)))
     }
 
     /// Keeps the messages for the next local consumer, because only the owner of a partition can deliver them.

@@ -62,18 +62,13 @@ impl Ledger {
     pub(super) fn take_over(previous: Checkpoint, log_end: Option<i64>) -> Self {
         let mut ledger = Self {
             next: previous.offset,
+            settled_ahead: previous.settled_ranges().collect(),
             failures: previous.failures.into_iter().collect(),
             crashes: previous.crashes,
             suspect_end: previous.suspect_end,
             delivered_end: previous.delivered_end,
             ..Self::default()
         };
-        let mut end = previous.offset;
-        for (distance, length) in previous.settled {
-            let start = end.saturating_add(distance);
-            end = start.saturating_add(length);
-            ledger.settled_ahead.push_back(start..end);
-        }
         if let Some(offset) = previous.attempt {
             *ledger.failures.entry(offset).or_default() += 1;
         }
