@@ -38,6 +38,12 @@ const DEAD_LETTER_BYTES: usize = 8 * 1024 * 1024;
 /// The space for a batch's framing and the headers of a dead letter.
 const HEADROOM_BYTES: usize = 64 * 1024;
 
+pub(crate) enum GroupDeletion {
+    Deleted,
+    NotFound,
+    InUse,
+}
+
 pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
@@ -195,6 +201,21 @@ impl Cluster {
         Ok(partitions)
     }
 
+    /// Warns if the failed records of `source` would have nowhere to go. This is not an error, because a consumer
+    /// may never give up on a record.
+    pub(crate) async fn check_dead_letter_topic(self: &Arc<Self>, source: &Destination) {
+        if self.settings.creates_topics || names::is_dead_letter_topic(source.name()) {
+            return;
+        }
+        let topic = names::dead_letter_topic(source);
+        if matches!(self.look_up(&topic).await, Ok(None)) {
+            tracing::warn!(
+                topic,
+                "the dead-letter topic is missing, and `kafka.createTopics` is `false`; failed records will wait for it"
+            );
+        }
+    }
+
     async fn expect_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<i32> {
         self.look_up(topic).await?.ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))
     }
@@ -229,14 +250,21 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn delete_group(&self, group: &str) -> KafkaResult<()> {
+    pub(crate) async fn delete_group(&self, group: &str) -> KafkaResult<GroupDeletion> {
         let (admin, options) = self.admin().await?;
-        only_result(admin.delete_groups(&[group], &options).await?)
+        match only_result(admin.delete_groups(&[group], &options).await?) {
+            Ok(()) => Ok(GroupDeletion::Deleted),
+            Err(KafkaError::AdminOp(Code::GroupIdNotFound)) => Ok(GroupDeletion::NotFound),
+            Err(KafkaError::AdminOp(Code::NonEmptyGroup)) => Ok(GroupDeletion::InUse),
+            Err(error) => Err(error),
+        }
     }
 
     /// Creates a client for one request. Such requests are too rare to keep its threads and sockets.
     async fn admin(&self) -> KafkaResult<(Detached<AdminClient<DefaultClientContext>>, AdminOptions)> {
-        let properties = self.properties.clone();
+        let mut properties = self.properties.clone();
+        // The client is a producer, which would otherwise ask for a producer id.
+        properties.set("enable.idempotence", "false");
         let admin = blocking::run(move || properties.create().map(Detached::new)).await?;
         let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
         Ok((admin, options.request_timeout(Some(2 * REQUEST_TIMEOUT))))

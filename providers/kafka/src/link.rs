@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, retry, topic_error};
+use crate::cluster::{Cluster, GroupDeletion, retry, topic_error};
 use crate::receiver::KafkaReceiver;
 use crate::record::{Envelope, Record, Tag};
 use crate::settings::Settings;
@@ -132,11 +132,12 @@ impl Link for KafkaLink {
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let group = names::subscription_group(kind, self.context.options().client_id.as_deref());
-        self.cluster.delete_group(&group).await.map_err(|error| match error::code(&error) {
-            Some(Code::GroupIdNotFound) => self.context.unknown_subscription(kind),
-            Some(Code::NonEmptyGroup) => self.context.subscription_in_use(kind, "another connection"),
-            _ => error::convert(&error, &format!("group `{group}`")),
-        })
+        match retry(|| self.cluster.delete_group(&group)).await {
+            Ok(GroupDeletion::Deleted) => Ok(()),
+            Ok(GroupDeletion::NotFound) => Err(self.context.unknown_subscription(kind)),
+            Ok(GroupDeletion::InUse) => Err(self.context.subscription_in_use(kind, "another connection")),
+            Err(error) => Err(error::convert(&error, &format!("group `{group}`"))),
+        }
     }
 
     async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {

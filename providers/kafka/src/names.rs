@@ -27,6 +27,10 @@ pub(crate) fn is_dead_letter_topic(topic: &str) -> bool {
     topic.starts_with("DLQ.")
 }
 
+pub(crate) fn dead_letter_topic(source: &Destination) -> String {
+    format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name())
+}
+
 pub(crate) fn topic(destination: &Destination) -> String {
     if destination.is_temporary() {
         format!("corriere.temp.{}", destination.name().replace(|character| !is_allowed(character), "-"))

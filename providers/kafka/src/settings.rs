@@ -25,6 +25,8 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("reconnect.backoff.max.ms", "2000"),
     // New partitions are noticed after this time.
     ("topic.metadata.refresh.interval.ms", "30000"),
+    // A record for a deleted topic fails after this time. Later confirmations wait for it.
+    ("topic.metadata.propagation.max.ms", "5000"),
     // Java's partitioner, so that all clients put a key into the same partition.
     ("partitioner", "murmur2_random"),
     // A sender waits for each confirmation, so lingering would add to every send.

@@ -54,10 +54,11 @@ impl Member {
     }
 
     /// Commits the start position of a new group. Without this commit, a subscription would miss what is sent before
-    /// its first assignment.
-    pub(super) async fn fix_start(&self, partitions: &[i32], start: Start) -> KafkaResult<()> {
+    /// its first assignment. Returns the position instead if the group is already consuming another topic, because only
+    /// its members can commit then.
+    pub(super) async fn fix_start(&self, partitions: &[i32], start: Start) -> KafkaResult<Commit> {
         if self.has_commits(partitions).await? {
-            return Ok(());
+            return Ok(Commit::new());
         }
         let ends = self.find_offsets(partitions, Offset::End).await?;
         let found = match start {
@@ -72,12 +73,11 @@ impl Member {
         }
         // If another process has subscribed in the meantime, these later offsets would skip its messages.
         if self.has_commits(partitions).await? {
-            return Ok(());
+            return Ok(Commit::new());
         }
-        match self.commit(commit).await {
-            // The group already has members.
-            Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => Ok(()),
-            result => result,
+        match self.commit(commit.clone()).await {
+            Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => Ok(commit),
+            result => result.map(|()| Commit::new()),
         }
     }
 

@@ -6,6 +6,7 @@ mod member;
 mod partition;
 mod turn;
 
+use std::collections::HashMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub(crate) struct KafkaReceiver {
     partitions: Vec<Partition>,
     member: Detached<Member>,
     wake: Arc<Notify>,
+    /// The start positions that the group did not accept before this member had joined.
+    uncommitted_starts: HashMap<i32, Checkpoint>,
     /// The index of the partition that last supplied records.
     cursor: usize,
     has_joined: bool,
@@ -85,12 +88,13 @@ impl KafkaReceiver {
         }
 
         let ids = Vec::from_iter(0..cluster.declare(destination).await?);
+        cluster.check_dead_letter_topic(destination).await;
         let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
         properties.set("group.id", &group);
         let member = Member::create(properties, topic.clone(), Arc::clone(&wake)).await;
         let member = member.map_err(|error| error::rejected(error.to_string()))?;
         let failed = |error: KafkaError| error::convert(&error, &describe(&group, &topic));
-        retry(|| member.fix_start(&ids, start)).await.map_err(failed)?;
+        let uncommitted_starts = retry(|| member.fix_start(&ids, start)).await.map_err(failed)?;
         if destination.is_temporary() {
             member.take_alone(ids);
         } else {
@@ -104,6 +108,7 @@ impl KafkaReceiver {
             partitions: Vec::new(),
             member,
             wake,
+            uncommitted_starts: uncommitted_starts.into_iter().collect(),
             cursor: 0,
             has_joined: false,
             last_used: Instant::now(),
@@ -231,7 +236,8 @@ impl KafkaReceiver {
         let ends = self.cluster.log_ends(&self.topic, ids).await;
         let mut starts = Vec::new();
         for ((&id, checkpoint), end) in ids.iter().zip(checkpoints).zip(ends) {
-            // A partition without a commit was added after the group had started, so all of its records are new.
+            let checkpoint = checkpoint.or_else(|| self.uncommitted_starts.get(&id).cloned());
+            // A partition without a start was added after the group had started, so all of its records are new.
             let ledger = Ledger::take_over(checkpoint.unwrap_or_default(), end);
             if ledger.is_isolating() {
                 tracing::warn!(
