@@ -1,10 +1,12 @@
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 
 import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 import org.apache.kafka.common.utils.Utils;
@@ -14,11 +16,12 @@ import org.springframework.kafka.core.KafkaTemplate;
 import org.springframework.kafka.listener.ContainerProperties;
 import org.springframework.kafka.listener.KafkaMessageListenerContainer;
 import org.springframework.kafka.listener.MessageListener;
+import org.springframework.kafka.requestreply.ReplyingKafkaTemplate;
 import org.springframework.kafka.support.serializer.JacksonJsonDeserializer;
 import org.springframework.kafka.support.serializer.JacksonJsonSerializer;
 
 /**
- * Sends an order with each compression type, then prints the records that it receives.
+ * Sends an order with each compression type, prints the records that it receives, and then makes a request.
  * Arguments: the servers, the topic to write, the topic to read, and the latter's number of partitions.
  */
 public class SpringPeer {
@@ -52,6 +55,15 @@ public class SpringPeer {
             boolean isJavaPartition = record.partition() == hash % Integer.parseInt(arguments[3]);
             System.out.println(record.key() + " " + record.value() + " " + isJavaPartition);
         }
+
+        Map<String, Object> asking = Map.of("bootstrap.servers", arguments[0], "group.id", "asking", "auto.offset.reset", "earliest");
+        var consumers = new DefaultKafkaConsumerFactory<>(asking, new StringDeserializer(), new StringDeserializer());
+        var template = new ReplyingKafkaTemplate<>(
+                new DefaultKafkaProducerFactory<>(asking, new StringSerializer(), new StringSerializer()),
+                new KafkaMessageListenerContainer<>(consumers, new ContainerProperties("spring.answers")));
+        template.start();
+        var answer = template.sendAndReceive(new ProducerRecord<>("spring.questions", "21"), Duration.ofMinutes(2));
+        System.out.println("answer " + answer.get().value());
         System.exit(0);
     }
 }

@@ -37,6 +37,11 @@ impl SpringOrders {
     }
 }
 
+#[jms_listener(queue = "spring.questions")]
+async fn double(number: u32) -> u32 {
+    2 * number
+}
+
 /// Creates the topic of a queue.
 async fn declare(session: &Session, name: &str) {
     session.create_consumer_with_prefetch(&queue(name), 0).await.unwrap().close().await.unwrap();
@@ -44,7 +49,7 @@ async fn declare(session: &Session, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka and Spring Kafka; run `cargo xtask interop`"]
-async fn spring_kafka_and_a_listener_agree_on_types_keys_and_partitions() {
+async fn spring_kafka_and_a_listener_agree_on_types_keys_partitions_and_replies() {
     let url = url("&kafka.partitions=7");
     let config = format!(
         "[connection_factories.main]\nurl = '{url}'\n\
@@ -52,8 +57,14 @@ async fn spring_kafka_and_a_listener_agree_on_types_keys_and_partitions() {
          [templates.jms_template]\nmessage_converter = 'typed'"
     );
     let document = corriere::config::Document::from_text("config.toml", &config).unwrap();
-    let app = Application::from_document(document).listeners([SpringOrders::DEF]).start().await.unwrap();
-    declare(&connect(&url).await.unwrap(), "spring.invoices").await;
+    let app = Application::from_document(document)
+        .listeners([SpringOrders::DEF, double::DEF])
+        .start()
+        .await
+        .unwrap();
+    let session = connect(&url).await.unwrap();
+    declare(&session, "spring.invoices").await;
+    declare(&session, "spring.answers").await;
 
     let classes = tempfile::tempdir().unwrap();
     let class_path = std::env::join_paths([&*fixture::class_path(), classes.path()]).unwrap();
@@ -70,6 +81,7 @@ async fn spring_kafka_and_a_listener_agree_on_types_keys_and_partitions() {
     for item in ["gzip", "lz4", "none", "snappy", "zstd"] {
         assert!(printed.contains(&format!("key-{item} Invoice[item={item}] true")), "{printed}");
     }
+    assert!(printed.contains("answer 42"), "{printed}");
     or_timeout(app.stop()).await;
 }
 

@@ -1,18 +1,17 @@
 //! Converts between messages and Kafka records.
 
+mod spring;
+
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
 use corriere_core::message::GROUP_ID;
-use corriere_core::{Body, Destination, Message, MessageId, Properties, Timestamp, Value};
+use corriere_core::{Body, Destination, Message, MessageId, Timestamp, Value};
 use corriere_provider_kit::{Incoming, plain};
 use rdkafka::Message as _;
 use rdkafka::message::{BorrowedMessage, Header, Headers, OwnedHeaders};
 
 use crate::names;
-
-/// The header in which Spring Kafka names the payload's class.
-const SPRING_TYPE_ID: &str = "__TypeId__";
 
 /// The position of a received record, and the key that its dead letter keeps.
 #[derive(Debug)]
@@ -44,13 +43,8 @@ pub(crate) struct Record {
 impl Record {
     /// Encodes `message`. If it is a dead letter, `original` is the record that failed.
     pub(crate) fn new(destination: &Destination, message: &Message, original: Option<&Tag>) -> Self {
-        let mut encoded = plain::encode(message);
+        let encoded = plain::encode(message);
         let properties = message.properties();
-        if properties.get(SPRING_TYPE_ID).is_none()
-            && let Some(type_id) = properties.get(Properties::TYPE_NAME).and_then(Value::as_str)
-        {
-            encoded.headers.push((SPRING_TYPE_ID.to_owned(), type_id.to_owned()));
-        }
         let key = match original {
             Some(tag) => tag.key.clone(),
             None => message.group_id().map(Vec::from),
@@ -69,6 +63,10 @@ impl Record {
             bytes += name.len() + value.len();
             headers = headers.insert(Header { key: name, value: Some(value) });
         }
+        for (name, value) in spring::headers(message) {
+            bytes += name.len() + value.len();
+            headers = headers.insert(Header { key: name, value: Some(&value) });
+        }
         let envelope = Envelope {
             destination: destination.clone(),
             topic: names::topic(destination),
@@ -83,6 +81,7 @@ pub(crate) fn decode(destination: &Destination, record: &BorrowedMessage<'_>) ->
     let (partition, offset) = (record.partition(), record.offset());
     let payload = Bytes::copy_from_slice(record.payload().unwrap_or_default());
     let mut message = plain::decode(destination.clone(), read_headers(record), payload);
+    spring::adopt_headers(&mut message);
     if record.payload().is_none()
         && let Ok(body) = message.body_mut()
     {
