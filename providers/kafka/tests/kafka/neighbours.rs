@@ -6,10 +6,11 @@ use corriere::prelude::*;
 use rdkafka::Message as _;
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::message::{Header, Headers as _, OwnedHeaders};
-use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 
 use crate::support::{
     SERVER, TIMEOUT, connect, fixture, native_client, next_text, or_timeout, queue, send, start, url,
+    wait_for_lag,
 };
 
 #[derive(Deserialize)]
@@ -135,4 +136,29 @@ async fn new_group_begins_at_the_start_position() {
         send(&session, "history", start).await.unwrap();
         assert_eq!(next_text(&consumer).await, expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn aborted_records_are_skipped_and_leave_no_lag() {
+    let session = connect(&url("")).await.unwrap();
+    send(&session, "aborts", "first").await.unwrap();
+    let consumer = session.create_consumer(&queue("aborts")).await.unwrap();
+    wait_for_lag("aborts", 1).await;
+
+    let producer: FutureProducer =
+        native_client("aborts").set("transactional.id", "aborts").create().unwrap();
+    producer.init_transactions(TIMEOUT).unwrap();
+    for text in ["aborted", "committed"] {
+        producer.begin_transaction().unwrap();
+        producer.send(FutureRecord::<(), _>::to("aborts").payload(text), TIMEOUT).await.unwrap();
+        match text {
+            "aborted" => producer.abort_transaction(TIMEOUT).unwrap(),
+            _ => producer.commit_transaction(TIMEOUT).unwrap(),
+        }
+    }
+    assert_eq!(next_text(&consumer).await, "first");
+    let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
+    assert_eq!(delivery.body(), Message::bytes(b"committed".to_vec()).body());
+    wait_for_lag("aborts", 0).await;
 }

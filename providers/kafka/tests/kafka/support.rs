@@ -10,10 +10,11 @@ pub(crate) mod fixture;
 #[allow(dead_code, unreachable_pub, reason = "only `free_port` is needed")]
 mod ports;
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use corriere::prelude::*;
+use corriere_core::provider::LagGauge;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination, SendOptions};
 use rdkafka::ClientConfig;
 
@@ -44,6 +45,9 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
         r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
         advertised.listeners={listeners},PROXIED://127.0.0.1:{proxy_port}
         listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL,PROXIED:PLAINTEXT
+        transaction.state.log.min.isr=1
+        transaction.state.log.num.partitions=1
+        transaction.state.log.replication.factor=1
         ssl.keystore.type=PEM
         ssl.keystore.location={valid}
         ssl.truststore.type=PEM
@@ -82,6 +86,12 @@ pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) 
         assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Waits until `corriere_consumer_lag_messages` has this value for the queue `name`.
+pub(crate) async fn wait_for_lag(name: &str, lag: u64) {
+    let expected = (queue(name), Arc::from(""), lag);
+    wait_until(&format!("the lag is {lag}"), || LagGauge::all().contains(&expected)).await;
 }
 
 pub(crate) async fn start(url: &str, listener: ListenerDef) -> Application {
