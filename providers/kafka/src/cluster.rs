@@ -15,7 +15,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientConfig, ClientContext};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::blocking::{self, Detached};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
@@ -26,6 +26,9 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a request is repeated. It covers the election of a leader or a controller.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The time in which librdkafka tries a host's other addresses. It reports that all nodes are down after the first
+/// address of each, such as `::1` for `localhost`.
+const OTHER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_FAILED_PROBES: u32 = 3;
 /// The topic that a probe asks for, because a request without one lists all topics. It does not have to exist.
@@ -85,14 +88,17 @@ impl Cluster {
         &self,
         mut errors: mpsc::UnboundedReceiver<(KafkaError, String)>,
     ) -> ProviderError {
-        let mut cause = "all nodes closed the connection; check the TLS and SASL settings".to_owned();
-        while let Some((error, reason)) = errors.recv().await {
+        let mut cause = "no node has answered; check the address, and the TLS and SASL settings".to_owned();
+        let mut deadline = Instant::now() + RETRY_TIMEOUT;
+        while let Ok(Some((error, reason))) = timeout_at(deadline, errors.recv()).await {
             match error::code(&error) {
                 // A node that fails during the login has not rejected the credentials.
                 Some(Code::Authentication) if !reason.contains("Local: ") => {
                     return ProviderError::Security { reason };
                 }
-                Some(Code::AllBrokersDown) => break,
+                Some(Code::AllBrokersDown) => {
+                    deadline = deadline.min(Instant::now() + OTHER_ADDRESSES_TIMEOUT)
+                }
                 _ => cause = reason,
             }
         }
