@@ -9,7 +9,7 @@ const TIME: &str = "corriereOccurrence";
 
 /// The argument that tells a `#[corriere::scheduled]` function which occurrence it handles.
 ///
-/// ```
+/// ```standalone_crate
 /// use corriere::prelude::*;
 ///
 /// #[corriere::scheduled(every = "1h")]
