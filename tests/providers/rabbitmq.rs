@@ -7,9 +7,10 @@ use std::time::Duration;
 use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::provider::{LagGauge, ProviderError};
+use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Destination, Error, SendOptions};
 use corriere_tests::certificates::Certificates;
+use corriere_tests::http_client::get;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::rabbitmq::{RabbitMq, free_port};
 use futures_util::future::join_all;
@@ -123,14 +124,19 @@ async fn exclusive_consumer_warns_when_a_transaction_fills_its_window() {
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(3..=3));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn lag_is_the_number_of_ready_messages() {
+async fn lag_metric_is_the_number_of_ready_messages() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 3).await;
     let _consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
-    wait_until("the lag is 3", || LagGauge::all().contains(&(q.clone(), "".into(), 3))).await;
+    let builder = Application::builder().set("management.listen", "127.0.0.1:0").listeners([]);
+    let app = builder.set("connection_factories.main.url", peer.url()).start().await.unwrap();
+    let url = app.management_url().unwrap();
+    let sample = format!("corriere_consumer_lag_messages{{destination=\"{q}\",subscription=\"\"}} 3");
+    wait_until(&sample, || get(url.trim_start_matches("http://"), "/metrics").1.contains(&sample)).await;
+    app.stop().await;
 }
 
 /// Listener containers rely on this behaviour: a busy worker closes its consumer so that other workers can
