@@ -115,6 +115,11 @@ impl Settler {
         if shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
             return None;
         }
+        let can_pipeline = shared.settings.factory.provider().is_ok_and(|it| it.can_pipeline_outputs());
+        // A listener with non-blocking redelivery has given up the order of its outputs.
+        if !can_pipeline && shared.settings.options.redelivery.non_blocking != Some(true) {
+            return None;
+        }
         Some(Self {
             shared: Arc::clone(shared),
             chain: Arc::clone(chain),

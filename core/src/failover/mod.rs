@@ -57,6 +57,10 @@ impl Provider for FailoverProvider {
         self.providers().all(|provider| provider.has_atomic_transactions())
     }
 
+    fn can_pipeline_outputs(&self) -> bool {
+        self.providers().all(|provider| provider.can_pipeline_outputs())
+    }
+
     fn fixed_prefetch(&self) -> Option<u32> {
         self.providers().find_map(|provider| provider.fixed_prefetch())
     }

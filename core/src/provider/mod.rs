@@ -83,6 +83,12 @@ pub trait Provider: Debug + Send + Sync {
         true
     }
 
+    /// Returns whether a listener may submit an output before its previous one is confirmed. It must not if the
+    /// provider repeats unconfirmed sends, and the broker could store the later one first.
+    fn can_pipeline_outputs(&self) -> bool {
+        true
+    }
+
     /// Returns the prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
     fn fixed_prefetch(&self) -> Option<u32> {
         None

@@ -66,6 +66,10 @@ impl<D: Driver> Provider for KitProvider<D> {
         false
     }
 
+    fn can_pipeline_outputs(&self) -> bool {
+        D::CAN_PIPELINE_OUTPUTS
+    }
+
     fn fixed_prefetch(&self) -> Option<u32> {
         D::PREFETCH
     }

@@ -53,6 +53,8 @@ impl Driver for NatsDriver {
         Capability::Wildcards,
     ];
 
+    const CAN_PIPELINE_OUTPUTS: bool = false;
+
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.subjects.check(destination)
     }

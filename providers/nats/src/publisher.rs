@@ -42,12 +42,14 @@ impl Publisher {
             let routed = timeout_at(deadline, self.route(record)).await.unwrap_or(Err(Failure::TimedOut));
             routed.map_err(|failure| self.error(record, failure))?;
         }
-        let mut replies = Vec::with_capacity(records.len());
-        for record in &records {
-            replies.push(self.send(record).await?);
-        }
+        let mut first_reply = Some(self.send(&records[0]).await?);
         Ok(Box::pin(async move {
-            for (record, reply) in records.into_iter().zip(replies) {
+            for record in records {
+                // If a transaction's records were in flight together, they could overtake one that must be repeated.
+                let reply = match first_reply.take() {
+                    Some(reply) => reply,
+                    None => self.send(&record).await?,
+                };
                 let confirmed = if record.destination.is_temporary() {
                     self.confirm_forwarded(&record, reply, is_transaction).await
                 } else {
