@@ -287,6 +287,8 @@ impl<L: Link> Task<L> {
         let tags = take(&mut self.window.backlog.acks);
         if !tags.is_empty() {
             self.receiver.acknowledge(tags, &mut self.window).await?;
+            // A message that must run alone has waited for these acks.
+            self.window.dispatch(Instant::now());
             self.deliver();
         }
         Ok(())

@@ -270,6 +270,11 @@ impl<T> Backlog<T> {
         !self.ready.is_empty()
     }
 
+    /// Returns `true` if there are acks to send, or dead letters that are not confirmed.
+    pub(super) fn is_settling(&self) -> bool {
+        !self.acks.is_empty() || !self.rejected.is_empty()
+    }
+
     /// Returns `true` if there are acks or dead letters to send.
     pub(crate) fn has_work(&self) -> bool {
         !self.acks.is_empty() || !self.new_dead_letters.is_empty()

@@ -19,6 +19,9 @@ use super::{Incoming, Window};
 /// crashing its consumers. The margin is needed because brokers also count the requeues of messages that
 /// were only prefetched.
 const REQUEUE_MARGIN: u32 = 20;
+/// The same margin for delivering the message alone. Those that were prefetched before a message that crashes the
+/// process can then finish, so that it is the oldest one by the time that it reaches [`REQUEUE_MARGIN`].
+const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -274,6 +277,7 @@ impl<T> Window<T> {
     pub(super) fn assign_ready(&mut self) {
         // An assignment only uses up credit, so a key that has been skipped cannot become available in this pass.
         let mut start = 0;
+        self.is_held_up = false;
         while self.has_credit() {
             let next = self
                 .backlog
@@ -281,10 +285,23 @@ impl<T> Window<T> {
                 .range(start..)
                 .find_map(|(arrival, entry)| Some((*arrival, self.consumer_for(entry.incoming.key)?)));
             let Some((arrival, subscription)) = next else { break };
+            if self.must_wait_to_run_alone(subscription, &self.backlog.ready[&arrival]) {
+                self.is_held_up = true;
+                break;
+            }
             let entry = self.backlog.ready.remove(&arrival).expect("the entry was just found");
             self.assign(subscription, entry);
             start = arrival;
         }
+    }
+
+    /// Returns whether `entry` may crash the process, and the broker does not have the outcome of an earlier message.
+    pub(super) fn must_wait_to_run_alone(&self, subscription: SubscriptionId, entry: &Entry<T>) -> bool {
+        let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
+        if requeues == 0 || !self.consumers[&subscription].policy.is_exhausted(requeues) {
+            return false;
+        }
+        self.backlog.is_settling() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
     }
 
     /// Returns the consumer that can take a message with `key` now: the one that has the key's other messages, or else
@@ -307,7 +324,9 @@ impl<T> Window<T> {
             let cause = format!("the message was delivered {failures} times; it may crash its consumers");
             return self.backlog.reject(entry, Cause::failure(cause));
         }
-        if consumer.policy.is_exhausted(failures.saturating_sub(REQUEUE_MARGIN)) {
+        if !self.has_removed_suspect && consumer.policy.is_exhausted(failures.saturating_sub(REQUEUE_MARGIN))
+        {
+            self.has_removed_suspect = true;
             let cause =
                 format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
             return self.backlog.reject(entry, Cause::failure(cause));

@@ -27,7 +27,8 @@ pub struct Incoming<T> {
     /// message without delivering it. Default: 0.
     pub failures: u32,
     /// The broker's count of earlier deliveries, if it includes those that were only prefetched. They use up attempts,
-    /// but the message is still delivered until they exceed the redelivery limit by 20. Default: 0.
+    /// but the message is still delivered. If they exceed the redelivery limit by 10, it is delivered alone. The first
+    /// message of a receiver whose requeues exceed the limit by 20 is dead-lettered. Default: 0.
     pub requeues: u32,
     /// Whether to flag the message as redelivered even if both counts are 0. Default: `false`.
     pub is_redelivered: bool,
@@ -64,6 +65,10 @@ pub struct Window<T> {
     /// The connection whose messages a `no_local` subscriber skips.
     skipped_sender: Option<ConnectionId>,
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
+    /// Whether the oldest ready message must run alone, and waits for earlier ones. No message may pass it.
+    is_held_up: bool,
+    /// Whether a message has been dead-lettered for its requeues. It explains those of the messages behind it.
+    has_removed_suspect: bool,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -77,6 +82,8 @@ impl<T> Window<T> {
             selector: subscribe.selector.clone(),
             skipped_sender: no_local.then(|| connection.clone()),
             consumers: BTreeMap::new(),
+            is_held_up: false,
+            has_removed_suspect: false,
             backlog: Backlog::new(),
             dispatched: Vec::new(),
         }
@@ -90,6 +97,10 @@ impl<T> Window<T> {
         }
         // Whatever keeps an earlier message waiting also applies to this one, unless their keys differ.
         match self.consumer_for(entry.incoming.key) {
+            Some(subscription) if self.is_held_up || self.must_wait_to_run_alone(subscription, &entry) => {
+                self.is_held_up = true;
+                self.backlog.make_ready(entry);
+            }
             Some(subscription) => self.assign(subscription, entry),
             None => self.backlog.make_ready(entry),
         }
@@ -105,13 +116,17 @@ impl<T> Window<T> {
     /// in the window for their key, a redelivery or the dead-letter queue.
     #[must_use]
     pub fn room(&self) -> usize {
-        if self.backlog.is_full() { 0 } else { self.consumers.values().map(Consumer::room).sum() }
+        if self.is_held_up || self.backlog.is_full() {
+            0
+        } else {
+            self.consumers.values().map(Consumer::room).sum()
+        }
     }
 
     /// Returns `true` if [`Self::room`] is not 0.
     #[must_use]
     pub fn has_demand(&self) -> bool {
-        !self.backlog.is_full() && self.has_credit()
+        !self.is_held_up && !self.backlog.is_full() && self.has_credit()
     }
 
     /// Returns the sum of the consumers' prefetch windows, for a broker that needs a fixed limit. It is 0 if they

@@ -131,6 +131,23 @@ fn delay_for_a_full_destination_ends_with_its_consumer() {
 }
 
 #[test]
+fn only_the_oldest_often_requeued_message_is_dead_lettered_and_the_others_run_alone() {
+    let mut window = window(false);
+    for (text, requeues) in [("crasher", 27), ("a", 27), ("b", 27), ("new", 0)] {
+        window.push(Incoming { requeues, ..Incoming::new(text, Message::text(text)) });
+    }
+    assert_eq!(window.backlog.new_dead_letters, [1]);
+    window.backlog.finish_dead_letter(1);
+    window.backlog.acks.clear();
+    window.dispatch(Instant::now());
+    settle(&mut window, 1, 1, AckKind::Standard);
+    assert_eq!(dispatched(&mut window), ["1:a"]);
+    window.backlog.acks.clear();
+    window.dispatch(Instant::now());
+    assert_eq!(dispatched(&mut window), ["1:b", "2:new"]);
+}
+
+#[test]
 fn search_for_other_keys_is_bounded() {
     let mut window = window(false);
     push(&mut window, &["a"; 1_001]);
