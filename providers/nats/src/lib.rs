@@ -45,6 +45,7 @@ impl Driver for NatsDriver {
 
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
+        Capability::DurableAcknowledge,
         Capability::DurableSubscriptions,
         Capability::Scheduling,
         Capability::Selectors,

@@ -89,7 +89,12 @@ impl Inbox {
             producer: format!("ID:NATS:{}", self.connection.unique_id()).into(),
             sequence: 1,
         });
-        let tag = Tag { ack_subject: Subject::from_static(""), sequence: 0, headers: HeaderMap::new() };
+        let tag = Tag {
+            ack_subject: Subject::from_static(""),
+            sequence: 0,
+            requeues: 0,
+            headers: HeaderMap::new(),
+        };
         Ok(Incoming::new(tag, message))
     }
 

@@ -19,6 +19,8 @@ pub(crate) struct Tag {
     ack_subject: Subject,
     /// The position in the stream.
     sequence: u64,
+    /// The number of earlier deliveries.
+    requeues: u32,
     /// The headers as they were received.
     pub(crate) headers: HeaderMap,
 }
@@ -53,6 +55,13 @@ impl Receiver for NatsReceiver {
         }
     }
 
+    async fn acknowledge_durably(&mut self, tag: Tag, _: &mut Window<Tag>) -> Result<bool, ProviderError> {
+        match self {
+            Self::Pull(receiver) => receiver.acknowledge_durably(tag).await,
+            Self::Inbox(_) => Ok(true),
+        }
+    }
+
     async fn release(
         &mut self,
         messages: Vec<Incoming<Tag>>,
@@ -70,6 +79,11 @@ impl Receiver for NatsReceiver {
             Self::Pull(receiver) => receiver.adjust(window).await,
             Self::Inbox(_) => Ok(()),
         }
+    }
+
+    fn has_surplus(&self, window: &Window<Tag>) -> bool {
+        // Otherwise the pull could take a message that is sent after the last consumer has closed.
+        !window.has_consumers() && matches!(self, Self::Pull(receiver) if receiver.is_competing())
     }
 
     async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<bool, ProviderError> {

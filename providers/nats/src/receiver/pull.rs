@@ -30,6 +30,8 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limits of one pull, which stay below the buffers of `async-nats` and of the server.
 const MAX_PULL_MESSAGES: usize = 10_000;
 const MAX_PULL_BYTES: usize = 8 * 1024 * 1024;
+/// The number of requeues from which an ack waits for the server, because the next message may crash the process.
+const SUSPECT_REQUEUES: u32 = 10;
 
 /// A receiver that has one short pull open at a time.
 ///
@@ -132,10 +134,24 @@ impl PullReceiver {
 
     pub(super) async fn acknowledge(&mut self, tags: Vec<Tag>) -> Result<(), ProviderError> {
         for tag in tags {
-            self.settle(&tag, AckKind::Ack).await?;
-            self.unconfirmed_ack = Some(tag.ack_subject);
+            if tag.requeues >= SUSPECT_REQUEUES {
+                self.acknowledge_durably(tag).await?;
+            } else {
+                self.settle(&tag, AckKind::Ack).await?;
+                self.unconfirmed_ack = Some(tag.ack_subject);
+            }
         }
         Ok(())
+    }
+
+    pub(super) async fn acknowledge_durably(&mut self, tag: Tag) -> Result<bool, ProviderError> {
+        self.held.remove(&tag.sequence);
+        self.settle_and_wait(tag.ack_subject, AckKind::Ack).await
+    }
+
+    /// Returns whether an open pull can take a message that another receiver could have.
+    pub(super) fn is_competing(&self) -> bool {
+        self.pull.remaining > 0 && !self.subscription.is_private()
     }
 
     pub(super) async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<(), ProviderError> {
@@ -161,7 +177,8 @@ impl PullReceiver {
             self.settle(&message.tag, AckKind::Nak(None)).await?;
         }
         self.held.remove(&last.tag.sequence);
-        self.settle_and_wait(last.tag.ack_subject, AckKind::Nak(None)).await
+        self.settle_and_wait(last.tag.ack_subject, AckKind::Nak(None)).await?;
+        Ok(())
     }
 
     pub(super) async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
@@ -187,8 +204,9 @@ impl PullReceiver {
         self.consumer.connection.notify(tag.ack_subject.clone(), kind.into()).await
     }
 
-    /// Settles a message, and waits until the consumer has processed that and all earlier settlements.
-    async fn settle_and_wait(&self, subject: Subject, kind: AckKind) -> Result<(), ProviderError> {
+    /// Settles a message, and waits until the consumer has processed that and all earlier settlements. Returns
+    /// `false` if that is not confirmed.
+    async fn settle_and_wait(&self, subject: Subject, kind: AckKind) -> Result<bool, ProviderError> {
         let reply = self.consumer.connection.request(subject, HeaderMap::new(), kind.into()).await?;
         if let Err(failure) = reply.wait().await {
             tracing::warn!(
@@ -196,8 +214,9 @@ impl PullReceiver {
                 %failure,
                 "NATS did not confirm a settlement, and may redeliver messages after `ack_wait`"
             );
+            return Ok(false);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Builds a request for `count` messages within the consumer's limits. Without an expiry, it does not wait.
@@ -269,8 +288,10 @@ impl PullReceiver {
         let headers = reply.headers.unwrap_or_default();
         let mut message = message::decode(destination, &headers, reply.payload);
         metadata.complete(&mut message, &self.consumer.stream);
-        let mut incoming = Incoming::new(Tag { ack_subject, sequence: metadata.sequence, headers }, message);
-        incoming.requeues = metadata.deliveries.saturating_sub(1);
+        let requeues = metadata.deliveries.saturating_sub(1);
+        let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, headers };
+        let mut incoming = Incoming::new(tag, message);
+        incoming.requeues = requeues;
         Ok(Some(incoming))
     }
 
