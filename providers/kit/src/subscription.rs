@@ -16,6 +16,8 @@ pub struct Subscription {
     pub is_exclusive: bool,
     /// Whether a new subscription starts with the messages that the topic has retained.
     pub is_retroactive: bool,
+    /// Whether the first consumer's redelivery policy lets later messages pass one that awaits a retry.
+    pub is_non_blocking: bool,
     /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from any task.
     pub lag: LagGauge,
 }

@@ -1,11 +1,12 @@
 //! Finds, creates and deletes the JetStream consumers of queues and subscriptions.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info};
-use async_nats::{HeaderMap, Subscriber};
+use async_nats::jetstream::{AckKind, ErrorCode};
+use async_nats::{HeaderMap, Subject, Subscriber};
 use bytes::Bytes;
 use corriere_core::provider::{LagGauge, ProviderError, SubscriptionKind};
 use corriere_provider_kit::{Subscription, invalid_destination};
@@ -21,6 +22,8 @@ use crate::{names, streams};
 /// The time without a pull after which NATS deletes a non-durable subscription.
 pub(crate) const INACTIVE_THRESHOLD: Duration = Duration::from_secs(60);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of stream positions, before the latest delivery, that are searched for abandoned messages.
+const MAX_RECLAIMED_POSITIONS: u64 = 100_000;
 const NOT_FOUND: &[ErrorCode] = &[ErrorCode::CONSUMER_NOT_FOUND, ErrorCode::STREAM_NOT_FOUND];
 
 /// A JetStream consumer, which need not exist.
@@ -151,7 +154,7 @@ impl Consumer {
         config.filter_subjects.iter().max().is_some_and(|filter| *filter != subject)
     }
 
-    /// Asks whether a process is using the consumer. JetStream knows only of those that are pulling at this moment.
+    /// Asks whether another connection is using the consumer. JetStream knows only of those that are pulling at this moment.
     async fn is_in_use(&self) -> Result<bool, Failure> {
         let subject = names::presence(&self.stream, &self.name);
         match self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?.wait().await {
@@ -161,10 +164,38 @@ impl Consumer {
         }
     }
 
+    /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the caller has `held`.
+    /// They were lost in a crash or on their way, and later messages would overtake them until `ack_wait` ends. Does
+    /// nothing if another connection uses the consumer, because it may have them.
+    pub(crate) async fn reclaim(&self, held: &HashSet<u64>) -> Result<(), Failure> {
+        let Some(info) = self.info().await? else { return Ok(()) };
+        if info.num_ack_pending <= held.len() || self.is_in_use().await? {
+            return Ok(());
+        }
+        let (last, delivery) = (info.delivered.stream_sequence, info.delivered.consumer_sequence);
+        let floor = info.ack_floor.stream_sequence.max(last.saturating_sub(MAX_RECLAIMED_POSITIONS));
+        let subject = |position: u64| {
+            Subject::from(format!("$JS.ACK.{}.{}.1.{position}.{delivery}.0.0", self.stream, self.name))
+        };
+        // NATS cannot list the unacknowledged messages, but ignores the release of any other.
+        for position in floor + 1..=last {
+            if !held.contains(&position) {
+                self.connection.notify(subject(position), AckKind::Nak(None).into()).await?;
+            }
+        }
+        // A pull could overtake the releases, because the server queues them separately.
+        self.connection
+            .request(subject(last), HeaderMap::new(), AckKind::Progress.into())
+            .await?
+            .wait()
+            .await?;
+        Ok(())
+    }
+
     /// Starts the tasks that run while this process uses the consumer. Dropping the set stops them.
     pub(crate) async fn attend(&self, subscription: &Subscription) -> Result<JoinSet<()>, ProviderError> {
         let mut tasks = JoinSet::new();
-        if subscription.kind.name().is_some() {
+        if !subscription.is_private() {
             let questions = self.connection.subscribe(names::presence(&self.stream, &self.name)).await?;
             tasks.spawn(self.clone().answer(questions));
             self.connection
@@ -180,6 +211,7 @@ impl Consumer {
         while let Some(question) = questions.next().await {
             if let Some(reply_to) = question.reply
                 && names::is_inbox(&reply_to)
+                && !self.connection.is_own_inbox(&reply_to)
             {
                 _ = self.connection.notify(reply_to, Bytes::new()).await;
             }

@@ -127,6 +127,10 @@ impl<L: Link> Subscriptions<L> {
             kind: subscribe.kind.clone(),
             is_exclusive: subscribe.is_exclusive,
             is_retroactive: subscribe.is_retroactive,
+            is_non_blocking: subscribe
+                .redelivery
+                .as_ref()
+                .is_some_and(|policy| policy.non_blocking == Some(true)),
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
         };
         let receiver = self.link.subscribe(&subscription).await?;

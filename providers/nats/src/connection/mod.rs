@@ -122,6 +122,16 @@ impl Connection {
         format!("{}-{}", self.inbox.trim_start_matches("_INBOX."), self.next_number())
     }
 
+    /// Returns whether `subject` is the reply subject of one of this connection's requests.
+    pub(crate) fn is_own_inbox(&self, subject: &str) -> bool {
+        subject.starts_with(&self.inbox)
+    }
+
+    /// Returns a number that changes whenever `async-nats` reconnects.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.client.statistics().connects.load(Ordering::Relaxed)
+    }
+
     pub(crate) async fn subscribe(&self, subject: String) -> Result<Subscriber, ProviderError> {
         self.client.subscribe(subject).await.map_err(|_| ProviderError::ConnectionLost)
     }

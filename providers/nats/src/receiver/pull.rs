@@ -60,6 +60,10 @@ struct Pull {
     remaining: usize,
     /// The time at which the receiver stops waiting for them.
     deadline: Instant,
+    /// The connection's epoch at the start. A message that arrives in a later one could overtake a lost one.
+    epoch: u64,
+    /// Whether messages may have been lost on their way.
+    is_broken: bool,
 }
 
 impl PullReceiver {
@@ -72,19 +76,36 @@ impl PullReceiver {
             declared.map_err(|failure| connection.error(&subscription.destination, failure))?;
         let inbox = connection.client.new_inbox();
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
-        let tasks = consumer.attend(subscription).await?;
-        Ok(Self {
+        let mut receiver = Self {
             pull_subject: format!("$JS.API.{}", consumer.operation("MSG.NEXT")).into(),
             consumer,
             config,
             subscription: subscription.clone(),
             inbox,
             deliveries,
-            pull: Pull { number: 0, remaining: 0, deadline: Instant::now() },
+            pull: Pull { number: 0, remaining: 0, deadline: Instant::now(), epoch: 0, is_broken: false },
             held: HashSet::new(),
             unconfirmed_ack: None,
-            tasks,
-        })
+            tasks: JoinSet::new(),
+        };
+        // As long as nobody attends, NATS reports that at once.
+        receiver.reclaim().await;
+        receiver.tasks = receiver.consumer.attend(subscription).await?;
+        Ok(receiver)
+    }
+
+    async fn reclaim(&self) {
+        // Such a subscription has no order to keep, and its retries would lose their delays.
+        if self.subscription.is_non_blocking {
+            return;
+        }
+        if let Err(failure) = Box::pin(self.consumer.reclaim(&self.held)).await {
+            tracing::warn!(
+                consumer = self.consumer.name,
+                %failure,
+                "cannot reclaim unacknowledged messages; NATS redelivers them after `ack_wait`"
+            );
+        }
     }
 
     pub(super) async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
@@ -182,14 +203,15 @@ impl PullReceiver {
     }
 
     pub(super) async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
-        self.tasks.shutdown().await;
         let result = if self.subscription.is_private() {
+            self.tasks.shutdown().await;
             self.consumer.delete().await
         } else {
             self.release(unsettled).await?;
             if let Some(subject) = self.unconfirmed_ack.take() {
                 self.settle_and_wait(subject, AckKind::Ack).await?;
             }
+            self.tasks.shutdown().await;
             // Another connection must not find the subscription in use after this.
             self.consumer.connection.round_trip().await
         };
@@ -236,8 +258,17 @@ impl PullReceiver {
     }
 
     async fn start_pull(&mut self, request: BatchConfig) -> Result<(), ProviderError> {
+        if self.pull.is_broken {
+            self.reclaim().await;
+        }
         let number = self.pull.number + 1;
-        self.pull = Pull { number, remaining: request.batch, deadline: Instant::now() + PULL_TIMEOUT };
+        self.pull = Pull {
+            number,
+            remaining: request.batch,
+            deadline: Instant::now() + PULL_TIMEOUT,
+            epoch: self.consumer.connection.epoch(),
+            is_broken: false,
+        };
         let (reply_to, body) = (format!("{}.{number}", self.inbox), json!(request).to_string());
         let client = &self.consumer.connection.client;
         let sent = client.publish_with_reply(self.pull_subject.clone(), reply_to, body.into()).await;
@@ -261,6 +292,7 @@ impl PullReceiver {
     async fn next(&mut self) -> Result<Option<Incoming<Tag>>, ProviderError> {
         let deadline = if self.pull.remaining > 0 { self.pull.deadline } else { self.keep_alive_time() };
         let Ok(reply) = timeout_at(deadline, self.deliveries.next()).await else {
+            self.pull.is_broken |= self.pull.remaining > 0;
             self.pull.remaining = 0;
             return Ok(None);
         };
@@ -276,6 +308,10 @@ impl PullReceiver {
             .ok_or_else(|| rejected(format!("invalid acknowledgement subject `{ack_subject}`")))?;
         self.pull.remaining = self.pull.remaining.saturating_sub(1);
         self.pull.deadline = Instant::now() + PULL_TIMEOUT;
+        if self.pull.epoch != self.consumer.connection.epoch() {
+            self.pull.is_broken = true;
+            return Ok(None);
+        }
         // After a pause or an election, NATS can redeliver a message that is still here. One settlement covers both.
         if !self.held.insert(metadata.sequence) {
             return Ok(None);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use async_nats::jetstream::consumer::pull;
 use corriere_core::provider::LagGauge;
 use corriere_core::{Message, Schedule};
 use futures_util::StreamExt;
@@ -108,4 +109,29 @@ async fn lag_is_the_number_of_undelivered_messages() {
     }
     let _consumer = session.create_consumer_with_prefetch(&queue, 0).await.unwrap();
     wait_until(async || LagGauge::all().contains(&(queue.clone(), "".into(), 3))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn messages_of_a_crashed_process_come_first() {
+    let nats = Nats::start(1, "");
+    let session = connect(&nats.url()).await.unwrap();
+    for text in ["a", "b", "c"] {
+        send(&session, "q", &Message::text(text)).await.unwrap();
+    }
+    let name = "corriere-queue-q";
+    let stream = native(&nats).await.get_stream(name).await.unwrap();
+    let config = pull::Config {
+        durable_name: Some(name.to_owned()),
+        ack_wait: Duration::from_hours(1),
+        ..pull::Config::default()
+    };
+    let crashed = or_timeout(stream.create_consumer(config)).await.unwrap();
+    let abandoned = crashed.fetch().max_messages(2).messages().await.unwrap();
+    assert_eq!(or_timeout(abandoned.count()).await, 2);
+
+    let consumer = consume(&session, "q").await.unwrap();
+    for text in ["a", "b", "c"] {
+        assert_eq!(next_text(&consumer).await, text);
+    }
 }
