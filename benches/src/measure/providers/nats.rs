@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
+use async_nats::HeaderMap;
+use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::{self, stream};
 use futures_util::TryStreamExt;
@@ -39,7 +41,9 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
         pull::Config { durable_name: Some(NAME.to_owned()), max_ack_pending: -1, ..pull::Config::default() };
     let consumer = receiving.create_stream(stream).await?.create_consumer(consumer).await?;
     let receiver = tokio::spawn(consume(consumer.messages().await?, meter));
-    let senders = (0..shape.producers).map(|_| Sender { context: sending.clone(), meter }).collect();
+    let senders = (0..shape.producers)
+        .map(|id| Sender { context: sending.clone(), meter, id: id.to_string(), sent: 0 })
+        .collect();
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
         failure = receiver => failure?,
@@ -57,11 +61,18 @@ async fn consume(mut messages: pull::Stream, meter: &Meter) -> Result<Value> {
 struct Sender {
     context: jetstream::Context,
     meter: &'static Meter,
+    id: String,
+    sent: u64,
 }
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        self.context.publish(NAME, stamp.to_text(&self.meter.padding).into()).await?.await?;
+        // As in the provider, the id makes it safe to repeat a send.
+        self.sent += 1;
+        let mut headers = HeaderMap::new();
+        headers.insert(NATS_MESSAGE_ID, format!("{}-{}", self.id, self.sent));
+        let payload = stamp.to_text(&self.meter.padding).into();
+        self.context.publish_with_headers(NAME, headers, payload).await?.await?;
         Ok(())
     }
 }
