@@ -98,6 +98,8 @@ const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
+/// The fault tests on three nodes of NATS and Kafka, which only `soak` has time for.
+pub(crate) const OTHER_CLUSTERS_TESTS: &str = "other_brokers::faults_";
 
 /// The variable that sets the duration of each chaos scenario.
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
@@ -121,7 +123,14 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     })?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
-        let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored", "--skip", ARTEMIS_TEST]);
+        let mut ignored = tier.cargo_test(workspace).args([
+            "--",
+            "--ignored",
+            "--skip",
+            ARTEMIS_TEST,
+            "--skip",
+            OTHER_CLUSTERS_TESTS,
+        ]);
         if shell.var_os(ORDERS_VARIABLE).is_none() {
             eprintln!(
                 "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"

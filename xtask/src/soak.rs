@@ -113,7 +113,14 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         interop::install_nats(workspace)?;
         interop::install_kafka(workspace)?;
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", faults.to_string())];
-        let test = ["--test=stress", "--", "--ignored", "--nocapture", "--test-threads=1", "other_brokers::"];
+        let test = [
+            "--test=stress",
+            "--",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+            interop::OTHER_CLUSTERS_TESTS,
+        ];
         workspace.cargo_test().args(test).envs(env).run()?;
         dist::test_chart(workspace)?;
     }

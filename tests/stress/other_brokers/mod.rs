@@ -30,7 +30,7 @@ const TAKEOVER_MILLIS: u64 = 3_000;
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs NATS; run `cargo xtask interop`"]
+#[ignore = "needs NATS; run `cargo xtask soak`"]
 async fn faults_lose_nothing_on_nats() {
     let nats = Nats::start(NODES, "");
     let url = format!("{}?nats.ackWait={TAKEOVER_MILLIS}", nats.url());
@@ -38,7 +38,7 @@ async fn faults_lose_nothing_on_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka; run `cargo xtask interop`"]
+#[ignore = "needs Kafka; run `cargo xtask soak`"]
 async fn faults_lose_nothing_and_keep_keys_in_order_on_kafka() {
     // The leadership of the partitions returns to a restarted node, so that each node leads some.
     let config = "num.partitions=6\nleader.imbalance.check.interval.seconds=5";
@@ -134,7 +134,7 @@ impl Producers {
 }
 
 async fn run(mut cluster: Cluster, url: &str) {
-    let (seed, faults) = (env_u64("CORRIERE_SEED").unwrap_or(5), env_u64("CORRIERE_FAULTS").unwrap_or(3));
+    let (seed, faults) = (env_u64("CORRIERE_SEED").unwrap_or(5), env_u64("CORRIERE_FAULTS").unwrap_or(5));
     println!("CORRIERE_SEED={seed}");
     let (mut random, temporary) = (Random::new(seed), tempfile::tempdir().unwrap());
     let (directory, has_groups) = (temporary.path(), matches!(cluster, Cluster::Kafka(_)));
