@@ -128,7 +128,7 @@ impl PullReceiver {
             let expiry = if window.prefetch() == 0 { RECEIVE_EXPIRY } else { PREFETCH_EXPIRY };
             let request = self.batch(window.room(), Some(expiry));
             self.start_pull(request).await?;
-        } else if Instant::now() >= self.keep_alive_time() {
+        } else if self.keep_alive_time().is_some_and(|time| time <= Instant::now()) {
             // No message fits into one byte, so this only keeps NATS from deleting an idle subscription.
             self.start_pull(BatchConfig { max_bytes: 1, ..self.batch(1, None) }).await?;
         }
@@ -284,13 +284,21 @@ impl PullReceiver {
         Ok(messages)
     }
 
-    fn keep_alive_time(&self) -> Instant {
-        self.pull.deadline + INACTIVE_THRESHOLD / 6
+    /// Returns `None` for a consumer that NATS keeps anyway. A pull that is too small can reorder its redeliveries.
+    fn keep_alive_time(&self) -> Option<Instant> {
+        if self.config.inactive_threshold.is_zero() {
+            return None;
+        }
+        Some(self.pull.deadline + INACTIVE_THRESHOLD / 6)
     }
 
     /// Waits for one reply, or until a new pull may be due. This method is cancel safe.
     async fn next(&mut self) -> Result<Option<Incoming<Tag>>, ProviderError> {
-        let deadline = if self.pull.remaining > 0 { self.pull.deadline } else { self.keep_alive_time() };
+        let deadline = if self.pull.remaining > 0 {
+            self.pull.deadline
+        } else {
+            self.keep_alive_time().unwrap_or_else(|| Instant::now() + INACTIVE_THRESHOLD)
+        };
         let Ok(reply) = timeout_at(deadline, self.deliveries.next()).await else {
             self.pull.is_broken |= self.pull.remaining > 0;
             self.pull.remaining = 0;

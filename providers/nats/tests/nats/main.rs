@@ -20,5 +20,5 @@ use crate::server::Nats;
 async fn conformance_suite_passes() {
     let nats = Nats::start(1, "");
     let features = Feature::parse_list(include_str!("../../features.txt")).unwrap();
-    Suite::new(&format!("{}?nats.ackWait=5000", nats.url()), &features).run().await.assert_passed();
+    Suite::new(&nats.url(), &features).run().await.assert_passed();
 }
