@@ -5,10 +5,11 @@ pub mod model {
     pub use corriere_admin::model::{
         AssignRequest, AssignResponse, BodyData, BrowsePage, BrowseQuery, BrowsedMessage, ConnectionInfo,
         ConsumerInfo, Counts, DeadLetterGroup, DeadLetterSummary, DestinationInfo, DestinationQuery,
-        EXPORT_VERSION, EditRequest, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo,
-        MemberInfo, MessageData, MessageFilter, MessageState, MoveRequest, OperationResult, Overview,
-        QuotaInfo, Rates, ReceiveRequest, ReceiveResponse, Record, SagaCount, SagaEvent, SagaInstance,
-        SagaQuery, SagaSummary, Sample, ScheduleInfo, SendRequest, SendResponse, Stall, StallReason, Storage,
-        SubscriptionDefinition, SubscriptionInfo, TransactionInfo, TypedValue,
+        EXPORT_VERSION, EditRequest, ErrorResponse, FilterInfo, Health, ImportResult, InvalidMessage,
+        ListenerInfo, MemberInfo, MessageData, MessageFilter, MessageState, MoveRequest, OperationResult,
+        Overview, ProducerInfo, QuotaInfo, Rates, ReceiveRequest, ReceiveResponse, Record, RetainedInfo,
+        SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary, Sample, ScheduleInfo, SendRequest,
+        SendResponse, Stall, StallReason, Storage, SubscriptionDefinition, SubscriptionInfo, TransactionInfo,
+        TypedValue,
     };
 }

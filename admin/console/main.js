@@ -6,10 +6,11 @@
 import { get, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { compact } from "./format.js";
-import { connectionListPage, connectionPage, consumerListPage, listenerListPage, quotaListPage } from "./pages/clients.js";
+import { connectionListPage, connectionPage, consumerListPage, listenerListPage, producerListPage, quotaListPage } from "./pages/clients.js";
 import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
 import { memberListPage } from "./pages/members.js";
+import { mqttPage } from "./pages/mqtt.js";
 import { overviewPage } from "./pages/overview.js";
 import { sagaListPage, sagaPage } from "./pages/sagas.js";
 import { scheduledListPage, scheduledPage } from "./pages/scheduled.js";
@@ -24,8 +25,10 @@ const SECTIONS = [
   { id: "queues", title: "Queues", list: () => destinationListPage("queue"), detail: (it) => destinationPage("queue", it) },
   { id: "topics", title: "Topics", list: () => destinationListPage("topic"), detail: (it) => destinationPage("topic", it) },
   { id: "subscriptions", title: "Subscriptions", list: subscriptionListPage, detail: subscriptionPage },
+  { id: "mqtt", title: "MQTT", list: mqttPage, isShown: (it) => it.is_monitor },
   { id: "scheduled", title: "Scheduled", list: scheduledListPage, detail: scheduledPage },
   { id: "dead-letters", title: "Dead letters", list: deadLetterPage, detail: deadLetterGroupPage },
+  { id: "producers", title: "Producers", list: producerListPage, isShown: (it) => it.is_monitor },
   { id: "consumers", title: "Consumers", list: consumerListPage },
   { id: "connections", title: "Connections", list: connectionListPage, detail: connectionPage, isShown: (it) => it.is_monitor },
   { id: "quotas", title: "Quotas", list: quotaListPage, isShown: (it) => it.is_monitor },

@@ -22,8 +22,8 @@ export function table(columns, rows, header = ({ title, style }) => h(`th.${styl
   return h("div.scroll", h("table", h("thead", h("tr", columns.map(header))), body));
 }
 
-/** Creates a card with a table that keeps its filter, sort order and page when `update` replaces the rows. */
-export function liveTable(title, columns, emptyText) {
+/** Creates a card with a table that keeps its filter, sort order and page when `update` replaces the rows. `tools` replaces its filter. */
+export function liveTable(title, columns, emptyText, tools) {
   const state = { rows: [], filter: "", sorted: null, direction: 1, page: 0 };
   const content = h("div");
 
@@ -56,7 +56,7 @@ export function liveTable(title, columns, emptyText) {
 
   const oninput = ({ target }) => render({ filter: target.value.toLowerCase(), page: 0 });
   const search = h("input", { type: "search", placeholder: "Filter", "aria-label": `Filter ${title}`, oninput });
-  return { element: card(title, search, content), update: (rows) => render({ rows }) };
+  return { element: card(title, tools ?? search, content), update: (rows) => render({ rows }) };
 }
 
 /** Creates paging controls. `previous` and `next` are functions, or false if there is no such page. */

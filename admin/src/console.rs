@@ -27,6 +27,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/dead-letters.js",
     "pages/destinations.js",
     "pages/members.js",
+    "pages/mqtt.js",
     "pages/overview.js",
     "pages/sagas.js",
     "pages/scheduled.js",

@@ -17,6 +17,7 @@ use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
 use crate::status::stats::DestinationStats;
 use crate::status::subscriptions::DurableSubscription;
+use crate::status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
 use crate::status::{
     BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
 };
@@ -111,6 +112,27 @@ impl Broker {
     #[must_use]
     pub fn retained_count(&self, topics: &Destination) -> u64 {
         self.0.query(|machine| machine.retained_count(topics))
+    }
+
+    /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retained_messages(&self, prefix: &str, limit: usize) -> Vec<RetainedStatus> {
+        self.0.query(|machine| machine.retained_messages(prefix, limit))
+    }
+
+    /// Returns up to `limit` filters of the mailboxes whose client ids contain `client`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
+        self.0.query(|machine| machine.mailbox_filters(client, limit))
+    }
+
+    /// Returns who has recently sent to the destination `only`, or to any destination.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn senders(&self, only: Option<&Destination>) -> Vec<(Sender, MessageCounter)> {
+        self.0.query(|machine| machine.senders(only))
     }
 
     /// Returns the open connections, oldest first.

@@ -27,6 +27,8 @@ pub use schedule_guard::ScheduleGuard;
 pub use status::operation_counts::OperationCounts;
 pub use status::stats::DestinationStats;
 pub use status::subscriptions::DurableSubscription;
+#[doc(hidden)]
+pub use status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
 pub use status::{
     BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,
     MessageState, Resolution, WaitReason,

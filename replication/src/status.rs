@@ -40,6 +40,8 @@ pub struct Integrity {
     /// The number of `damaged-N` directories that repairs have left in the member's directory. They may hold confirmed
     /// messages, so only an operator deletes them.
     pub set_aside: u64,
+    /// When the member's certificate expires, in seconds since the Unix epoch. `None` without TLS.
+    pub certificate_expiry: Option<u64>,
 }
 
 impl ClusterStatus {
@@ -105,6 +107,8 @@ pub struct MemberStatus {
     /// The number of directories that the member has [set aside](Integrity::set_aside). Only the leader knows it of
     /// the others.
     pub set_aside: u64,
+    /// When the member's [certificate expires](Integrity::certificate_expiry). Only the leader knows it of the others.
+    pub certificate_expiry: Option<u64>,
 }
 
 /// The role of a member.
@@ -191,6 +195,7 @@ impl View {
                 lag,
                 is_damaged: false,
                 set_aside: 0,
+                certificate_expiry: None,
             });
         }
         // While a member replaces its lost directory, Raft knows it twice. The node that responds speaks for both.

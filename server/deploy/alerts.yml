@@ -142,6 +142,20 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 14 days, or has expired."
           runbook_url: docs/guide/runbook.md#corrierecertificateexpiring
+      - alert: CorriereMemberCertificateExpiring
+        expr: corriere_cluster_member_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The replication certificate of {{ $labels.member }} expires within 14 days, or has expired."
+          runbook_url: docs/guide/runbook.md#corrieremembercertificateexpiring
+      - alert: CorriereFsyncSlow
+        expr: rate(corriere_fsync_duration_seconds_sum[5m]) / rate(corriere_fsync_duration_seconds_count[5m]) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "An fsync takes {{ $value | humanizeDuration }} on average on {{ $labels.instance }}."
+          runbook_url: docs/guide/runbook.md#corrierefsyncslow
       - alert: CorriereBridgeDown
         expr: corriere_bridge_up == 0
         for: 5m

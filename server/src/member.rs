@@ -141,6 +141,7 @@ impl Cluster for Member {
             info.lag = it.lag;
             info.is_damaged = it.is_damaged;
             info.set_aside = it.set_aside;
+            info.certificate_expiry = it.certificate_expiry.map(|seconds| seconds.saturating_mul(1000));
             info
         };
         members.into_iter().map(describe).collect()

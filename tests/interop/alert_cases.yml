@@ -176,3 +176,20 @@ tests:
           - { labels: '{alertname="CorriereConnectionsRefused", instance="bad"}', value: 1 }
           - { labels: '{alertname="CorriereQuotaFilling", instance="bad"}', value: 1 }
           - { labels: '{alertname="CorriereCertificateExpiring", instance="bad"}', value: 1 }
+  - name: one member has a slow disk and an old certificate
+    interval: 1m
+    input_series:
+      - { series: 'corriere_fsync_duration_seconds_count{instance="bad"}', values: 0+100x20 }
+      - { series: 'corriere_fsync_duration_seconds_sum{instance="bad"}', values: 0+20x20 }
+      - { series: 'corriere_fsync_duration_seconds_count{instance="good"}', values: 0+10000x20 }
+      - { series: 'corriere_fsync_duration_seconds_sum{instance="good"}', values: 0+50x20 }
+      - { series: 'corriere_fsync_duration_seconds_count{instance="idle"}', values: 1x20 }
+      - { series: 'corriere_fsync_duration_seconds_sum{instance="idle"}', values: 1x20 }
+      - { series: 'corriere_cluster_member_certificate_expiry_timestamp_seconds{instance="bad"}', values: 86400x20 }
+      - { series: 'corriere_cluster_member_certificate_expiry_timestamp_seconds{instance="good"}', values: 8640000x20 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="CorriereFsyncSlow", instance="bad"}', value: 1 }
+          - { labels: '{alertname="CorriereMemberCertificateExpiring", instance="bad"}', value: 1 }

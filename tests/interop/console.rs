@@ -20,7 +20,7 @@ use corriere_tests::client_helpers::{queue, send_text};
 use serde_json::Value;
 
 const CONFIG: &str = "
-listen = ['tcp://127.0.0.1:0']
+listen = ['tcp://127.0.0.1:0', 'mqtt://127.0.0.1:0']
 redelivery.maximum_redeliveries = 0
 users.operator = { password = 'sécret', groups = ['admins'] }
 xa_groups = ['*']
@@ -56,7 +56,7 @@ fn run_script(app: &Application, scenario: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Chromium, Node.js and playwright-core"]
+#[ignore = "needs Chromium, Node.js, playwright-core and Mosquitto's clients"]
 async fn operator_can_retry_a_dead_letter_and_open_every_console_page() {
     let listeners = [on_order::DEF, send_email::DEF, on_gateway_status::DEF];
     let app =

@@ -1,16 +1,27 @@
-// The pages for connections, consumers and the application's listeners.
+// The pages for connections, producers, consumers and the application's listeners.
 
 import { get, path, request } from "../api.js";
 import { h, patch } from "../dom.js";
-import { dateTime, number } from "../format.js";
+import { dateTime, number, rate } from "../format.js";
 import { actionColumn, column, liveTable, numberColumn, table } from "../table.js";
 import { announceChange, ask, badge, button, card, code, destinationLink, empty, heading, link, toast } from "../widgets.js";
 
-const connectionLink = (id) => link(`#${id}`, "connections", id);
+export const connectionLink = (id) => link(`#${id}`, "connections", id);
+
+const PRODUCER_COLUMNS = [
+  column("Destination", (it) => it.destination, (it) => destinationLink(it.destination)),
+  column("Connection", (it) => it.connection, (it) => (it.connection === null ? badge("Closed") : connectionLink(it.connection))),
+  column("User", (it) => it.user),
+  column("Address", (it) => it.remote_address ?? "In process"),
+  numberColumn("Rate", (it) => it.send_rate, rate),
+  numberColumn("Sent", (it) => it.sent),
+];
 
 const CONSUMER_COLUMNS = [
   column("Destination", (it) => it.destination, (it) => [destinationLink(it.destination), " ", it.subscription && badge(it.subscription)]),
   column("Connection", (it) => it.connection, (it) => connectionLink(it.connection)),
+  column("User", (it) => it.user),
+  column("Address", (it) => it.remote_address),
   column("Selector", (it) => it.selector, (it) => code(it.selector)),
   numberColumn("Prefetch", (it) => it.prefetch ?? 0, (size) => (size > 0 ? number(size) : "pull")),
   numberColumn("Unacknowledged", (it) => it.unacknowledged),
@@ -25,6 +36,8 @@ const CONNECTION_COLUMNS = [
   column("User", (it) => it.user),
   column("Client ID", (it) => it.client_id),
   column("Connected", (it) => dateTime(it.connected_at), (it) => h("time", dateTime(it.connected_at))),
+  numberColumn("In", (it) => it.send_rate, rate),
+  numberColumn("Out", (it) => it.dispatch_rate, rate),
   numberColumn("Sessions", (it) => it.sessions),
   numberColumn("Producers", (it) => it.producers),
   numberColumn("Consumers", (it) => it.consumers),
@@ -67,6 +80,7 @@ function listenerButton({ id, state }) {
   return state === "paused" ? button("Resume", post("resume"), "primary") : button("Pause", post("pause"));
 }
 
+export const producerTable = () => liveTable("Producers", PRODUCER_COLUMNS, "No producers.");
 export const consumerTable = (title) => liveTable(title, CONSUMER_COLUMNS, "No consumers.");
 
 function listPage(title, subtitle, columns) {
@@ -74,6 +88,9 @@ function listPage(title, subtitle, columns) {
   const list = liveTable(`All ${resource}`, columns, `No ${resource}.`);
   return { content: [heading(title, subtitle), list.element], refresh: async () => list.update(await get(resource)) };
 }
+
+export const producerListPage = () =>
+  listPage("Producers", "Who sends to which destination, fastest first. Closed connections are added up by user and address.", PRODUCER_COLUMNS);
 
 export const consumerListPage = () =>
   listPage("Consumers", "Credit is the number of further messages that the broker may dispatch to a consumer.", CONSUMER_COLUMNS);
@@ -88,13 +105,14 @@ export const listenerListPage = () =>
   listPage("Listeners", "A paused listener finishes its current messages and receives no new messages.", LISTENER_COLUMNS);
 
 export function connectionPage({ names: [id] }) {
-  const [summary, consumers] = [h("div"), consumerTable("Consumers")];
+  const [summary, producers, consumers] = [h("div"), producerTable(), consumerTable("Consumers")];
   return {
-    content: [heading(`Connection #${id}`, link("← All connections", "connections")), summary, consumers.element],
+    content: [heading(`Connection #${id}`, link("← All connections", "connections")), summary, producers.element, consumers.element],
     async refresh() {
       const connection = (await get("connections")).find((it) => it.id === Number(id));
       const details = connection ? table(CONNECTION_COLUMNS.slice(1), [connection]) : empty("The connection is closed.");
       patch(summary, card("Client", code(connection?.connection_id), details));
+      producers.update((await get("producers")).filter((it) => it.connection === Number(id)));
       consumers.update((await get("consumers")).filter((it) => it.connection === Number(id)));
     },
   };

@@ -8,7 +8,7 @@ import { bytes, duration, number, plural, rate } from "../format.js";
 import { messageBrowser } from "../messages.js";
 import { column, liveTable, numberColumn } from "../table.js";
 import { STALL_LABELS, announceChange, ask, badge, button, field, heading, link, notice, stateBadges, tile } from "../widgets.js";
-import { consumerTable } from "./clients.js";
+import { consumerTable, producerTable } from "./clients.js";
 import { subscriptionTable } from "./subscriptions.js";
 
 const TEXTS = {
@@ -68,12 +68,13 @@ function summary({ counts, rates, memory_used, blocked_sends, oldest_message_age
   ];
 }
 
-export function destinationPage(kind, { names: [name], signal }) {
+export function destinationPage(kind, { names: [name], signal, isMonitor }) {
   const source = path(`${kind}s`, name);
   const [state, stalls, tiles] = [h("span"), h("div"), h("div.tiles")];
   const [charts, consumers] = [historyCharts(signal), consumerTable("Consumers")];
   const browser = kind === "queue" ? messageBrowser(source, name) : null;
   const subscriptions = kind === "topic" ? subscriptionTable("Durable subscriptions") : null;
+  const producers = isMonitor ? producerTable() : null;
   let isPaused = false;
   const pause = button("Pause queue", async () => {
     await request("POST", `${source}/${isPaused ? "resume" : "pause"}`);
@@ -88,7 +89,7 @@ export function destinationPage(kind, { names: [name], signal }) {
     button(`Delete ${kind}`, () => remove(source, name, TEXTS[kind].deletion), "caution"),
   );
   return {
-    content: [header, stalls, tiles, charts.element, subscriptions?.element, consumers.element, browser?.element],
+    content: [header, stalls, tiles, charts.element, subscriptions?.element, producers?.element, consumers.element, browser?.element],
     reload: browser?.reload,
     async refresh() {
       const info = await get(source);
@@ -99,6 +100,7 @@ export function destinationPage(kind, { names: [name], signal }) {
       patch(stalls, info.stalls.map(({ reason, detail }) => notice("warning", `Stalled: ${STALL_LABELS[reason]}`, detail)));
       patch(tiles, summary(info));
       await Promise.all([charts.refresh(destination), get("consumers", { destination }).then(consumers.update)]);
+      producers?.update(await get("producers", { destination }));
       subscriptions?.update((await get("subscriptions")).filter((it) => it.topic === name));
     },
   };

@@ -1,6 +1,7 @@
 // The members of a replicated cluster.
 
 import { get } from "../api.js";
+import { dateTime } from "../format.js";
 import { column, liveTable } from "../table.js";
 import { badge, heading } from "../widgets.js";
 
@@ -17,6 +18,7 @@ const COLUMNS = [
   column("Role", (it) => it.role, (it) => ROLES[it.role]),
   column("State", (it) => Number(it.is_up) + Number(it.is_caught_up), stateBadge),
   column("Lag", (it) => it.lag ?? Infinity, (it) => (it.lag === null ? "Unknown" : `${it.lag} entries`)),
+  column("Certificate expires", (it) => dateTime(it.certificate_expiry)),
 ];
 
 export function memberListPage() {

@@ -14,6 +14,7 @@ use corriere_broker::{BranchState, BranchStatus, BrokerStatus, DestinationStatus
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::{Clock, DiscardReason};
 use corriere_net::tls::ServerTls;
+use corriere_store::fs::{FSYNC_LATENCY, Latency};
 
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
@@ -217,6 +218,7 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
     }
     let expiry = network.tls().and_then(ServerTls::expiry).map(|time| ("", time));
     text.add("certificate_expiry_timestamp_seconds", "When broker.tls.certificate expires.", expiry);
+    text.add_histogram("fsync_duration_seconds", "Time that an fsync of a file took.", &FSYNC_LATENCY);
 }
 
 fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus, named: &[&DestinationStatus]) {
@@ -261,6 +263,12 @@ fn add_members(text: &mut Exposition, members: &[MemberInfo]) {
     text.add("cluster_member_damaged", "Whether the member has damaged files that it still uses.", damaged);
     let set_aside = members.iter().map(|it| (labels(it), it.set_aside));
     text.add("cluster_member_set_aside_directories", "Directories left by the member's repairs.", set_aside);
+    let expiry = members.iter().filter_map(|it| Some((labels(it), it.certificate_expiry? / 1000)));
+    text.add(
+        "cluster_member_certificate_expiry_timestamp_seconds",
+        "When the member's broker.replication.certificate expires.",
+        expiry,
+    );
 }
 
 #[derive(Default)]
@@ -276,6 +284,18 @@ impl Exposition {
             "" => format!("corriere_{name} {value}\n"),
             labels => format!("corriere_{name}{{{labels}}} {value}\n"),
         }));
+    }
+
+    fn add_histogram(&mut self, name: &str, help: &str, latency: &Latency) {
+        self.0 += &format!("# HELP corriere_{name} {help}\n# TYPE corriere_{name} histogram\n");
+        let mut total = 0;
+        for (bound, count) in latency.buckets() {
+            total += count;
+            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".to_owned() };
+            self.0 += &format!("corriere_{name}_bucket{{le=\"{bound}\"}} {total}\n");
+        }
+        let sum = latency.sum().as_secs_f64();
+        self.0 += &format!("corriere_{name}_sum {sum}\ncorriere_{name}_count {total}\n");
     }
 }
 

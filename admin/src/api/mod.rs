@@ -13,6 +13,7 @@ mod jolokia;
 mod messaging;
 mod metrics;
 mod monitoring;
+mod mqtt;
 mod operations;
 mod quotas;
 mod sagas;
@@ -74,6 +75,9 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(clients::list_connections))
         .routes(routes!(clients::close_connection))
         .routes(routes!(clients::list_consumers))
+        .routes(routes!(clients::list_producers))
+        .routes(routes!(mqtt::list_filters))
+        .routes(routes!(mqtt::list_retained))
         .routes(routes!(quotas::list_quotas))
         .routes(routes!(clients::list_listeners))
         .routes(routes!(clients::pause_listener))

@@ -23,4 +23,6 @@ pub struct MemberInfo {
     pub is_damaged: bool,
     /// The number of directories with damaged files that the member has set aside. They may hold confirmed messages.
     pub set_aside: u64,
+    /// When the member's certificate expires, in milliseconds since the Unix epoch. Absent without TLS.
+    pub certificate_expiry: Option<u64>,
 }

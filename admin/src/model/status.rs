@@ -295,6 +295,65 @@ pub struct ConnectionInfo {
     pub producers: usize,
     /// The number of consumers.
     pub consumers: usize,
+    /// The number of messages that the client has sent, including those that were blocked or rolled back.
+    pub sent: u64,
+    /// The messages that the client has sent per second, over the last few seconds.
+    pub send_rate: f64,
+    /// The number of messages that the broker has dispatched to the client.
+    pub dispatched: u64,
+    /// The messages that the broker has dispatched to the client per second, over the last few seconds.
+    pub dispatch_rate: f64,
+}
+
+/// What one client has sent to one destination.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ProducerInfo {
+    /// The destination that the client has named, such as `queue://orders`.
+    pub destination: String,
+    /// The `id` of the connection. Absent for the sum of the closed connections with this user and address.
+    pub connection: Option<u64>,
+    /// The authenticated user.
+    pub user: Option<String>,
+    /// The client's IP address. An in-process client has no address.
+    pub remote_address: Option<String>,
+    /// The number of messages, including those that were blocked or rolled back.
+    pub sent: u64,
+    /// The messages per second, over the last few seconds.
+    pub send_rate: f64,
+}
+
+/// A topic filter of an MQTT session.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FilterInfo {
+    /// The client id of the session.
+    pub client_id: String,
+    /// The `id` of the session's connection. Absent while the client is offline.
+    pub connection: Option<u64>,
+    /// The filter as a JMS topic name, such as `sensors.*.temperature`.
+    pub topic: String,
+    /// The group of a shared subscription.
+    pub group: Option<String>,
+    /// Whether the filter collects messages while the client is offline.
+    pub collects_offline: bool,
+}
+
+/// The retained message of a topic.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RetainedInfo {
+    /// The JMS name of the topic, without the `topic://` prefix.
+    pub topic: String,
+    /// The user who has published the message.
+    pub user: Option<String>,
+    /// The size that counts towards the user's limit, in bytes.
+    pub size: u64,
+    /// When the message expires, in milliseconds since the Unix epoch.
+    pub expiration: Option<u64>,
+    /// The first 200 bytes of a text or bytes body. Absent if the caller may not read the topic, or if the message
+    /// is only on disk.
+    pub preview: Option<String>,
 }
 
 /// One quota of a user.
@@ -317,6 +376,10 @@ pub struct QuotaInfo {
 pub struct ConsumerInfo {
     /// The `id` of the consumer's connection.
     pub connection: u64,
+    /// The authenticated user. Only monitors see it.
+    pub user: Option<String>,
+    /// The client's network address. Only monitors see it.
+    pub remote_address: Option<String>,
     /// The consumer's id, which is unique within its connection.
     pub id: u64,
     /// The consumer's destination, such as `queue://orders`.

@@ -3,6 +3,7 @@
 pub(crate) mod operation_counts;
 pub(crate) mod stats;
 pub(crate) mod subscriptions;
+pub(crate) mod traffic;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
 use corriere_store::{DiskUsage, ScrubStatus};
 
 use self::stats::DestinationStats;
+use self::traffic::MessageCounter;
 
 /// A consistent snapshot of the broker and its destinations.
 #[derive(Clone, Debug)]
@@ -127,6 +129,12 @@ pub struct ConnectionStatus {
     pub producers: usize,
     /// The number of open consumers.
     pub consumers: usize,
+    /// The messages that the client has sent.
+    #[doc(hidden)]
+    pub sent: MessageCounter,
+    /// The messages that the broker has dispatched to the client.
+    #[doc(hidden)]
+    pub dispatched: MessageCounter,
 }
 
 /// The state of an open consumer.

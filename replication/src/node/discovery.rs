@@ -290,6 +290,7 @@ mod tests {
                 lag: None,
                 is_damaged: false,
                 set_aside: 0,
+                certificate_expiry: None,
             };
             ClusterStatus { members: vec![member], ..ClusterStatus::default() }
         };

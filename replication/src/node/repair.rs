@@ -30,10 +30,10 @@ const LEADERLESS_TIMEOUTS: u32 = 20;
 const EMPTY_MEMBER_SEGMENTS: u64 = 6;
 const POSTPONED: &str = "cannot repair this member yet";
 
-/// What a node knows about damage, apart from what its open journals report.
+/// What a node knows about the members' files, apart from what its open journals report.
 #[derive(Default)]
 pub(super) struct Findings {
-    own: Integrity,
+    pub(super) own: Integrity,
     /// The last report of each other member by name, while this node leads.
     others: HashMap<String, Integrity>,
 }
@@ -53,6 +53,7 @@ pub(super) fn add_findings(context: &Context, status: &mut ClusterStatus) {
         };
         if let Some(integrity) = known {
             (member.is_damaged, member.set_aside) = (integrity.damage.is_some(), integrity.set_aside);
+            member.certificate_expiry = integrity.certificate_expiry;
         }
     }
     if status.is_leader {

@@ -62,6 +62,7 @@ impl Service {
 
 async fn reload_certificates(tls: ServerTls, context: Arc<Context>) {
     loop {
+        context.findings.lock().own.certificate_expiry = tls.expiry();
         sleep(CERTIFICATE_RELOAD_INTERVAL).await;
         let tls = tls.clone();
         if let Err(error) = blocking(move || tls.reload()).await {

@@ -328,6 +328,11 @@ fn members_with_tls_answer_only_certificates_of_their_ca() {
         RUNTIME.block_on(ClusterClient::new(vec![cluster.machines[0].member.address.clone()], tls).status())
     };
     wait_until("an operator gets an answer", || status(tls("shop")).is_ok());
+    wait_until("the leader knows when each certificate expires", || {
+        (0..2).any(|index| {
+            cluster.status(index).members.iter().filter_map(|it| it.certificate_expiry).count() == 2
+        })
+    });
     for tls in [None, tls("untrusted"), tls("expired")] {
         assert!(status(tls.clone()).is_err(), "{tls:?}");
     }

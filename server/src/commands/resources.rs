@@ -171,7 +171,8 @@ pub(crate) struct ConnectionNumber {
 
 impl Resource for ConnectionNumber {
     type Info = ConnectionInfo;
-    const HEADER: &[&str] = &["ID", "ADDRESS", "PROTOCOL", "TLS", "USER", "CLIENT ID", "CONSUMERS"];
+    const HEADER: &[&str] =
+        &["ID", "ADDRESS", "PROTOCOL", "TLS", "USER", "CLIENT ID", "CONSUMERS", "SENT/S", "DISPATCHED/S"];
     const CONSEQUENCE: &str = "disconnect its client";
 
     fn row(info: &ConnectionInfo) -> Vec<String> {
@@ -183,6 +184,8 @@ impl Resource for ConnectionNumber {
             info.user.clone().unwrap_or_default(),
             info.client_id.clone().unwrap_or_default(),
             info.consumers.to_string(),
+            format!("{:.1}", info.send_rate),
+            format!("{:.1}", info.dispatch_rate),
         ]
     }
 

@@ -1,8 +1,8 @@
-//! Tests the metrics about clients that are turned away, and the bound on the number of series.
+//! Tests the metrics about clients that are turned away, the fsync latency, and the bound on the number of series.
 
 use std::net::TcpStream;
 
-use corriere_tests::admin_client::AdminClient;
+use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{queue, wait_until};
 
@@ -46,4 +46,16 @@ async fn only_the_fullest_destinations_have_series() {
     assert_eq!(value(&client, r#"destination_pending_messages{kind="queue",destination="work"}"#), 3);
     assert_eq!(value(&client, "broker_omitted_destinations"), 2);
     assert_eq!(client.call("GET /metrics", "").1.matches("destination_consumers{").count(), 1_000);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fsync_of_a_send_is_measured() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = admin_application("store.max_file_length = '1MiB'").data_directory(directory.path());
+    let app = builder.start().await.unwrap();
+    let client = AdminClient::new(&app);
+    let before = value(&client, "fsync_duration_seconds_count");
+    client.send("queues/work", 1);
+    assert!(value(&client, r#"fsync_duration_seconds_bucket{le="+Inf"}"#) > before);
+    app.stop().await;
 }

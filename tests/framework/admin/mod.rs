@@ -10,6 +10,7 @@ mod monitoring;
 mod reload;
 mod scheduled;
 mod security;
+mod traffic;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;

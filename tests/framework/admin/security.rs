@@ -96,6 +96,9 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("GET transactions", "", "monitor"),
         ("POST transactions/x/commit", "", ""),
         ("GET connections", "", "monitor"),
+        ("GET producers", "", "monitor"),
+        ("GET mqtt/filters", "", "monitor"),
+        ("GET mqtt/retained", "", "monitor"),
         ("DELETE connections/999", "", ""),
         ("POST listeners/any/pause", "", ""),
     ] {

@@ -40,6 +40,7 @@ const see = (text, within = page) => within.getByText(text).first().waitFor();
 const click = (name, within = page) => within.getByRole("button", { name, exact: true }).click();
 const follow = (name) => page.getByRole("main").getByRole("link", { name, exact: true }).first().click();
 const row = (hasText) => page.getByRole("row").filter({ hasText });
+const card = (name) => page.locator(".card", { has: page.getByRole("heading", { name, exact: true }) });
 const dialog = () => page.getByRole("dialog").last();
 
 async function open(section) {
@@ -81,6 +82,10 @@ async function visitEveryPage() {
   await follow("invoices");
   await see("Page 1");
   await check("queue", "Stalled: Unmatched selector");
+  for (const title of ["Producers", "Consumers"]) await see("127.0.0.1", card(title).getByRole("row").filter({ hasText: "billing" }));
+  await open("Producers");
+  await see(/^24$/, row("invoices").filter({ hasText: "operator" }));
+  await check("producers", "billing");
   await open("Topics");
   await check("topics", "prices");
   await follow("prices");
@@ -100,6 +105,7 @@ async function visitEveryPage() {
   await check("consumers", "region = 'us'");
   await open("Connections");
   await check("connections", "billing");
+  await see(/^[\d.]+\/s$/, row("billing"));
   await row("billing").getByRole("link").click();
   await check("connection", "region = 'us'");
   await click("Close");
@@ -205,6 +211,25 @@ async function displayHostileContent() {
   await isInert(page.getByRole("status"));
 }
 
+async function inspectMqtt() {
+  const { port } = new URL((await api("overview")).listen_urls.find((it) => it.startsWith("mqtt:")));
+  const run = (program, ...options) => execFileSync(program, ["-h", "127.0.0.1", "-p", port, "-u", "billing", "-P", "secret", "-q", "1", ...options]);
+  run("mosquitto_sub", "-c", "-i", "thermostat", "-t", "sensors/+/temperature", "-t", "$share/pool/jobs/#", "-E");
+  run("mosquitto_pub", "-r", "-t", "firmware/1.2", "-m", attack);
+  run("mosquitto_pub", "-r", "-t", "lights/hall", "-m", "on");
+  await open("MQTT");
+  await see("thermostat", row("sensors/+/temperature"));
+  await isInert(row("firmware/1.2"));
+  await check("mqtt", "$share/pool/jobs/#");
+  for (const [label, text] of [["Topic starts with", "lights/"], ["Client ID contains", "doorbell"]]) {
+    await page.getByLabel(label).fill(text);
+    await page.keyboard.press("Enter");
+  }
+  await see("No filters.");
+  await row("firmware/1.2").waitFor({ state: "detached" });
+  await see("billing", row("lights/hall"));
+}
+
 async function changeAppearance() {
   await page.emulateMedia({ colorScheme: "dark" });
   await open("Overview");
@@ -258,7 +283,7 @@ async function inspectMembers() {
 }
 
 const SCENARIOS = {
-  broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, changeAppearance],
+  broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, inspectMqtt, changeAppearance],
   sagas: [seedFailingSaga, signIn, retryAndAbortSaga],
   cluster: [signIn, inspectMembers],
 };

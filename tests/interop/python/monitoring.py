@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 120
 VARIABLES = {"$job": "(corriere|corriere-cluster)", "$instance": ".*", "$destination": ".*", "$__rate_interval": "1m"}
 # These metrics need an old XA branch, a certificate or users to have a series, but they are always declared.
 WITHOUT_SERIES = ["corriere_branch_in_doubt_seconds", "corriere_certificate_expiry_timestamp_seconds",
-                  "corriere_quota_used", "corriere_quota_limit"]
+                  "corriere_cluster_member_certificate_expiry_timestamp_seconds", "corriere_quota_used", "corriere_quota_limit"]
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 

@@ -4,6 +4,7 @@ mod browser;
 mod consumer;
 mod credit;
 pub(super) mod dispatch_marks;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use super::queue::Queue;
 use super::unsettled::{Tally, Unsettled};
 use crate::status::ConnectionStatus;
 use credit::ExplicitCredit;
+use traffic::{ClosedSenders, Traffic};
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -47,6 +49,7 @@ pub(crate) struct Clients {
     with_new_bodies: BTreeSet<ConsumerKey>,
     /// The ledger of the users' accounts. Unset until a user logs in.
     ledger: Option<Ledger>,
+    closed_senders: ClosedSenders,
 }
 
 #[derive(Debug)]
@@ -58,6 +61,7 @@ struct Connection {
     connected_at: Timestamp,
     deliveries: Vec<Dispatch>,
     unsettled: Unsettled,
+    traffic: Traffic,
 }
 
 #[derive(Debug, Default)]
@@ -94,12 +98,15 @@ impl Clients {
             connected_at,
             deliveries: Vec::new(),
             unsettled: Unsettled::default(),
+            traffic: Traffic::default(),
         });
     }
 
     /// Removes a connection and drops its unsent deliveries. Its sessions must be closed first.
     pub(crate) fn disconnect(&mut self, key: ConnectionKey) {
-        self.connections.remove(&key);
+        if let Some(connection) = self.connections.remove(&key) {
+            self.closed_senders.add(connection.peer.as_deref(), connection.traffic);
+        }
     }
 
     /// Returns the id of a connection, or an error if it is closed.
@@ -169,6 +176,8 @@ impl Clients {
                 sessions: sessions.clone().count(),
                 producers: sessions.map(|(_, session)| session.producers.len()).sum(),
                 consumers: self.open_consumers(key).count(),
+                sent: connection.traffic.sent,
+                dispatched: connection.traffic.dispatched,
             }
         })
     }
@@ -459,8 +468,12 @@ impl Clients {
         connection.deliveries.push(dispatch);
     }
 
-    pub(crate) fn take_deliveries(&mut self) -> Vec<(ConnectionKey, Vec<Dispatch>)> {
-        let take = |key| Some((key, std::mem::take(&mut self.connections.get_mut(&key)?.deliveries)));
+    pub(crate) fn take_deliveries(&mut self, now: Timestamp) -> Vec<(ConnectionKey, Vec<Dispatch>)> {
+        let take = |key| {
+            let connection = self.connections.get_mut(&key)?;
+            connection.traffic.dispatched.add(connection.deliveries.len() as u64, now);
+            Some((key, std::mem::take(&mut connection.deliveries)))
+        };
         self.with_deliveries.drain(..).filter_map(take).collect()
     }
 }

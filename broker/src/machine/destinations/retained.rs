@@ -27,6 +27,7 @@ use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::errors::Expected;
 use crate::machine::ids::QueueKey;
 use crate::machine::records::{Fields, RecordKey};
+use crate::status::traffic::RetainedStatus;
 
 /// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR` bytes.
 const BUDGET_DIVISOR: u64 = 8;
@@ -486,6 +487,21 @@ impl RetainedMessages {
 
     fn flagged(&self, topic: &str) -> Option<&Flagged> {
         self.topics.get(topic)?.flagged.as_ref()
+    }
+
+    /// Describes the flagged messages of the topics whose names start with `prefix`.
+    pub(crate) fn list_flagged(&self, prefix: &str) -> impl Iterator<Item = RetainedStatus> {
+        let following = self.topics.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        following.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, history)| {
+            let flagged = history.flagged.as_ref()?;
+            Some(RetainedStatus {
+                topic: history.topic.clone(),
+                user: flagged.user.clone(),
+                size: flagged.size,
+                expiration: flagged.expiration,
+                message: flagged.body.clone(),
+            })
+        })
     }
 
     /// Returns the number of flagged messages on the topics that match `destination`.

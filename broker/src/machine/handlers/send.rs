@@ -38,6 +38,7 @@ impl Machine {
             self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
             return Err(error);
         }
+        self.clients.count_send(connection, send.message.headers().destination.as_ref(), self.context.now());
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
         if let Err(error) = self.prepare_send(connection, &mut send.message) {

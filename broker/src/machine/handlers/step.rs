@@ -114,7 +114,7 @@ impl Machine {
         self.sweep_marks();
         effects.load.extend(self.pager.take_requests());
         effects.remove_spilled = self.cache.take_released_spills();
-        effects.deliveries = self.clients.take_deliveries();
+        effects.deliveries = self.clients.take_deliveries(self.context.now());
         effects.wake_at = if self.tasks.is_empty() {
             self.timers.next_due(self.context.moment())
         } else {

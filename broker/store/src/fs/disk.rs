@@ -4,7 +4,9 @@ use std::fs::{self, File, FileType, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
+use super::latency::FSYNC_LATENCY;
 use super::platform::{self, PathCheck};
 use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
@@ -199,7 +201,10 @@ impl DataFile for DiskFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        let started = Instant::now();
+        let result = self.file.sync_data();
+        FSYNC_LATENCY.record(started.elapsed());
+        result
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {

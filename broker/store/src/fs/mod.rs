@@ -2,6 +2,7 @@
 //! tests.
 
 mod disk;
+mod latency;
 mod platform;
 #[cfg(any(test, feature = "testing"))]
 mod sim;
@@ -14,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use disk::Disk;
+pub use latency::{FSYNC_LATENCY, Latency};
 #[cfg(any(test, feature = "testing"))]
 pub use sim::{CrashMode, Fault, Operation, SimFileSystem};
 
