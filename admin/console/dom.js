@@ -1,6 +1,6 @@
 // Creates and updates elements. A string always becomes a text node, so broker data is never parsed as HTML.
 
-const HANDLERS = ["onclick", "oninput", "onsubmit", "onclose"];
+const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onclose"];
 
 function toNodes(children) {
   return children
