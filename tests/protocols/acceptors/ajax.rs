@@ -53,23 +53,7 @@ async fn form_can_hold_a_burst_of_commands_and_a_large_response_has_a_short_rece
         .expect("200", "");
     wait_until("the messages", || server.stats("q").pending == 401).await;
     post(server.url(), &[], LISTEN).await.expect("200", "");
-    assert_eq!(elements(&poll(server.url(), &[], "").await), "");
     assert!(poll(server.url(), &[], "").await.header("set-cookie").contains("Max-Age=4;"));
-}
-
-#[tokio::test]
-async fn receipt_of_a_large_response_outlasts_the_poll_delay_of_its_page() {
-    let server = Server::start("http", "ajax=true").await;
-    let (url, text) = (server.url(), "x".repeat(2048));
-    post(url, &[], &format!("{LISTEN}&d1=queue://q&m1={text}&t1=send")).await.expect("200", "");
-    for _ in 0..2 {
-        assert_eq!(elements(&poll(url, &[], "").await), "");
-        server.clock.advance(Duration::from_secs(5));
-    }
-    let received = poll(url, &[], "").await.expect("200", &text);
-    assert!(received.header("set-cookie").contains("Max-Age=60;"));
-    poll(url, &[&returned_cookie(&received)], "timeout=0").await.expect("200", "");
-    wait_until("the acknowledgement", || server.stats("q").acknowledged == 1).await;
 }
 
 #[tokio::test]

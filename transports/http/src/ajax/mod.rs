@@ -22,7 +22,7 @@ use corriere_net::driver::Meter;
 
 pub use self::format::fuzz_ajax;
 use self::format::{Command, Verb};
-use self::session::{Answer, SessionKey, Sessions};
+use self::session::{IDLE_TIMEOUT, SessionKey, Sessions};
 use crate::caller::{Caller, Context};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
@@ -41,6 +41,11 @@ const MAX_FORM_FIELDS: usize = 30_000;
 const COMMAND_BYTES: usize = 256;
 const SESSION_COOKIE: &str = "amq-session";
 const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict";
+/// The size up to which a response travels in one packet with its headers, so that its cookie proves its arrival.
+const SINGLE_PACKET_BYTES: usize = 1024;
+/// A browser also stores the cookie of a larger response that breaks off after its headers. `amq.js` then waits five
+/// seconds before it polls again, by which time the cookie must have expired.
+const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes(clock: Clock) -> MethodRouter<Arc<Context>> {
     get(poll).post(execute).layer(Extension(Sessions::start(clock)))
@@ -69,12 +74,14 @@ async fn poll(
     };
     let session = sessions.open((caller.user.clone(), id, client_id), registry)?;
     let receipt = receipt.as_deref().or_else(|| cookie(&headers, &session.receipt_cookie));
-    let Answer { elements, receipt, lifetime } = tokio::select! {
+    let (elements, receipt) = tokio::select! {
         polled = Box::pin(session.poll(receipt, wait, &mut meter)) => polled?,
         reason = caller.user.lapsed() => return Err(Error::new(StatusCode::UNAUTHORIZED, reason)),
     };
     let mut new_cookie = None;
     if !elements.is_empty() {
+        let lifetime =
+            if elements.len() <= SINGLE_PACKET_BYTES { IDLE_TIMEOUT } else { SHORT_RECEIPT_LIFETIME };
         new_cookie = Some(format!("{}={receipt}; Max-Age={}", session.receipt_cookie, lifetime.as_secs()));
     }
     let attributes = format!(" receipt='{receipt}' listeners='{}'", session.listener_count());

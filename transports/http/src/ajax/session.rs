@@ -22,18 +22,11 @@ use crate::error::{Error, Result};
 use crate::registry::{EXPIRY_INTERVAL, Permit, Registry, User, random_id};
 
 /// How long a session may have no requests before it is closed, which requeues its unacknowledged messages.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most messages in one response, as in ActiveMQ. A session has no more listeners, so each gets a turn.
 const MAX_MESSAGES: usize = 100;
 /// The size from which a response takes no further message.
 const FULL_RESPONSE_BYTES: usize = 256 * 1024;
-/// The size up to which a response travels in one packet with its headers, so that its cookie proves its arrival.
-const SINGLE_PACKET_BYTES: usize = 1024;
-/// A browser also stores the cookie of a larger response that breaks off after its headers. `amq.js` then waits five
-/// seconds before it polls again, by which time the cookie must have expired.
-const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
-/// The pause between polls from which a page cannot be expected to return a short receipt in time.
-const LONG_PAUSE: Duration = Duration::from_secs(3);
 
 /// The user, the session id and the `clientId` parameter.
 pub(super) type SessionKey = (User, String, String);
@@ -69,7 +62,6 @@ impl Sessions {
             listeners: Mutex::default(),
             latest_poll: watch::Sender::new(0),
             batch: tokio::sync::Mutex::default(),
-            clock: registry.clock.clone(),
             _permit: registry.reserve(key.0.user())?,
         });
         sessions.insert(key, (Arc::clone(&session), now));
@@ -106,7 +98,6 @@ pub(super) struct Session {
     latest_poll: watch::Sender<u64>,
     /// Locked by the running poll.
     batch: tokio::sync::Mutex<Batch>,
-    clock: Clock,
     _permit: Permit,
 }
 
@@ -123,21 +114,6 @@ struct Listener {
 struct Batch {
     receipt: String,
     deliveries: Vec<(Listener, u64)>,
-    /// When the poll was answered, on the steady clock.
-    answered: Option<Timestamp>,
-    /// Whether a [`LONG_PAUSE`] preceded the poll.
-    was_late: bool,
-    /// A message that the poll has left for the next one.
-    deferred: Option<(Listener, Dispatch)>,
-}
-
-/// The result of a poll.
-pub(super) struct Answer {
-    /// A `response` element for each message.
-    pub(super) elements: String,
-    pub(super) receipt: String,
-    /// How long the browser may keep the receipt.
-    pub(super) lifetime: Duration,
 }
 
 impl Session {
@@ -179,14 +155,14 @@ impl Session {
         self.latest_poll.send_modify(|_| {});
     }
 
-    /// Settles the previous poll's messages according to `receipt`, and waits up to `wait` for more. If this call
-    /// fails or is cancelled, the next poll releases them.
+    /// Settles the previous poll's messages according to `receipt`, and waits up to `wait` for more. Returns their
+    /// `response` elements and their receipt. If this call fails or is cancelled, the next poll releases them.
     pub(super) async fn poll(
         &self,
         receipt: Option<&str>,
         wait: Duration,
         meter: &mut Meter,
-    ) -> Result<Answer> {
+    ) -> Result<(String, String)> {
         let (deadline, mut number) = (Instant::now() + wait, 0);
         self.latest_poll.send_modify(|latest| {
             *latest += 1;
@@ -194,24 +170,10 @@ impl Session {
         });
         let mut batch = self.batch.lock().await;
         let has_arrived = receipt == Some(batch.receipt.as_str());
-        // After a lost response, the pause says nothing about the page's `pollDelay`.
-        let pause = match batch.answered {
-            Some(time) if has_arrived || batch.deliveries.is_empty() => Some(self.clock.steady().since(time)),
-            _ => None,
-        };
-        // A single long pause can also be the script's wait after an error.
-        let was_late = pause.is_some_and(|it| it >= LONG_PAUSE);
-        let is_pace_known = pause.is_some() && (!was_late || batch.was_late);
-        let fresh =
-            Batch { receipt: random_id(), was_late, deferred: batch.deferred.take(), ..Batch::default() };
-        let previous = std::mem::replace(&mut *batch, fresh);
+        let previous = std::mem::replace(&mut *batch, Batch { receipt: random_id(), deliveries: Vec::new() });
         settle(previous, has_arrived).await?;
 
-        // Dropping a listener that the page has removed closes its consumer, which requeues the message.
-        let mut next = batch.deferred.take().filter(|(listener, _)| self.has_listener(listener));
-        if next.is_none() {
-            next = self.wait_for_message(number, deadline).await?;
-        }
+        let mut next = self.wait_for_message(number, deadline).await?;
         // Asking every listener also revokes the credit of those that were still waiting.
         let mut turns = self.listeners.lock().clone();
         let mut elements = String::new();
@@ -219,15 +181,8 @@ impl Session {
             if let Some((listener, dispatch)) = next.take() {
                 batch.deliveries.push((listener.clone(), dispatch.number));
                 body::make_room(meter, elements.len() + dispatch.message.size()).await;
-                let element =
-                    format::element(&self.id_of(&listener), &listener.destination, dispatch.message.body());
-                // The receipt of a large response depends on the page's pace, which small responses reveal first.
-                if !is_pace_known && elements.len() + element.len() > SINGLE_PACKET_BYTES {
-                    batch.deliveries.pop();
-                    batch.deferred = Some((listener, dispatch));
-                    break;
-                }
-                elements += &element;
+                elements +=
+                    &format::element(&self.id_of(&listener), &listener.destination, dispatch.message.body());
                 // A message that the client cannot handle must not use up the attempts of the others.
                 let is_redelivery = dispatch.delivery_count > 1;
                 if is_redelivery
@@ -248,14 +203,7 @@ impl Session {
         if !listeners.is_empty() {
             listeners.rotate_left(1);
         }
-        batch.answered = Some(self.clock.steady());
-        let is_short = elements.len() > SINGLE_PACKET_BYTES && !was_late;
-        let lifetime = if is_short { SHORT_RECEIPT_LIFETIME } else { IDLE_TIMEOUT };
-        Ok(Answer { elements, receipt: batch.receipt.clone(), lifetime })
-    }
-
-    fn has_listener(&self, listener: &Listener) -> bool {
-        self.listeners.lock().iter().any(|it| Arc::ptr_eq(&it.consumer, &listener.consumer))
+        Ok((elements, batch.receipt.clone()))
     }
 
     /// Returns the current id of a listener, which may have been renamed while the poll was waiting.
@@ -320,7 +268,10 @@ async fn settle(batch: Batch, has_arrived: bool) -> Result {
         receipts.push(if has_arrived {
             consumer.acknowledge(*number)
         } else {
-            consumer.release(*number, "the Ajax client did not confirm the response")
+            consumer.release(
+                *number,
+                "the Ajax client did not confirm the response; with a long `pollDelay`, pass `receipt`",
+            )
         });
     }
     for receipt in receipts {
