@@ -36,6 +36,9 @@ async fn monitor_sees_the_user_and_address_of_producers_and_consumers() {
         json!([producer["connection"], producer["user"], producer["remote_address"], producer["sent"]]),
         json!([listed["id"], "shop", "127.0.0.1", 2])
     );
+    let beans = monitor.get("/api/jolokia/read/*:destinationName=orders,*/ProducerCount");
+    assert_eq!(beans["value"].as_object().unwrap().values().next().unwrap()["ProducerCount"], 1);
+
     let identity = |it: &serde_json::Value| json!([it["user"], it["remote_address"]]);
     assert_eq!(identity(&monitor.get("consumers?destination=orders")[0]), identity(listed));
     assert_eq!(identity(&shop.get("consumers?destination=orders")[0]), json!([null, null]));

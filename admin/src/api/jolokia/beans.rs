@@ -1,5 +1,7 @@
 //! ActiveMQ's beans for the broker and its destinations. An attribute that Corriere does not measure is absent.
 
+use std::collections::HashMap;
+
 use corriere_broker::{BrokerStatus, DestinationStatus};
 use corriere_core::Destination;
 use corriere_store::DiskUsage;
@@ -15,6 +17,8 @@ pub(super) struct Beans {
     broker: Name,
     broker_attributes: Attributes,
     destinations: Vec<(Name, DestinationStatus)>,
+    /// The number of open connections that have sent to each destination.
+    producers: HashMap<Destination, u64>,
     memory_limit: u64,
 }
 
@@ -28,7 +32,13 @@ impl Beans {
             let name = broker.clone().with("destinationType", type_of(&it.destination));
             destinations.push((name.with("destinationName", it.destination.name()), it));
         }
-        Self { broker, broker_attributes, destinations, memory_limit: status.memory_limit }
+        let mut producers = HashMap::new();
+        for (sender, _) in caller.broker().senders(None) {
+            if sender.connection.is_some() {
+                *producers.entry(sender.destination).or_default() += 1;
+            }
+        }
+        Self { broker, broker_attributes, destinations, producers, memory_limit: status.memory_limit }
     }
 
     /// Returns the matching beans, each with its destination, or with `None` for the broker.
@@ -44,7 +54,10 @@ impl Beans {
     pub(super) fn read(&self, destination: Option<&DestinationStatus>, wanted: &[String]) -> Attributes {
         let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|it| it == name);
         let mut attributes = match destination {
-            Some(status) => destination_attributes(status, self.memory_limit),
+            Some(status) => {
+                let producers = self.producers.get(&status.destination).copied().unwrap_or(0);
+                destination_attributes(status, producers, self.memory_limit)
+            }
             None => self.broker_attributes.clone(),
         };
         attributes.retain(|(name, _)| is_wanted(name));
@@ -104,7 +117,7 @@ fn broker_attributes(caller: &Caller, status: &BrokerStatus) -> Attributes {
     ]
 }
 
-fn destination_attributes(status: &DestinationStatus, memory_limit: u64) -> Attributes {
+fn destination_attributes(status: &DestinationStatus, producers: u64, memory_limit: u64) -> Attributes {
     let stats = &status.stats;
     vec![
         ("Name", json!(status.destination.name())),
@@ -118,6 +131,7 @@ fn destination_attributes(status: &DestinationStatus, memory_limit: u64) -> Attr
         ("InFlightCount", json!(stats.in_flight)),
         ("ExpiredCount", json!(stats.expired)),
         ("ConsumerCount", json!(status.consumers)),
+        ("ProducerCount", json!(producers)),
         ("MemoryUsageByteCount", json!(status.memory_used)),
         ("MemoryLimit", json!(memory_limit)),
         ("MemoryPercentUsage", percent(status.memory_used, memory_limit)),
