@@ -805,6 +805,17 @@ fn retained_message_that_fills_the_share_of_the_store_can_be_replaced() {
 }
 
 #[test]
+fn retained_message_can_be_cleared_while_the_store_is_full() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    harness.send(sender, with_body(persistent_retained("a", 1), 10));
+    harness.step(Input::StoreFull { reason: "no space".into() });
+    let request = harness.send(sender, with_body(persistent_retained("a", 2), 0));
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    assert!(records(&harness).is_empty());
+}
+
+#[test]
 fn expired_message_of_a_mailbox_is_deleted_and_counted() {
     let mut harness = Harness::new();
     let (sender, mailbox) = retain_states(&mut harness, 0);

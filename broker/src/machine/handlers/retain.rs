@@ -50,6 +50,19 @@ impl Machine {
         Ok(())
     }
 
+    /// Returns whether retaining `message` needs room in the store. Clearing a retained message never does, and a user
+    /// whose retained messages fill its share can still replace them.
+    pub(super) fn needs_store_to_retain(&self, message: &Message) -> bool {
+        let Some(to) = &message.headers().destination else { return false };
+        let may_retain = to.is_topic() || to.is_composite();
+        if !may_retain || !RetainedMessages::is_flagged(message) || message.body().size() == 0 {
+            return false;
+        }
+        let is_full = self.admission.store_full_reason().is_some();
+        let mut topics = to.members().filter(|it| it.is_topic() && !it.is_temporary());
+        topics.any(|topic| is_full || self.retained.growth(&topic, message) > 0)
+    }
+
     /// Returns the name of `target`, if it is a topic that can retain messages.
     fn retaining_topic(&self, target: Target) -> Option<&Destination> {
         self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary())

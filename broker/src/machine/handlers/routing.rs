@@ -10,26 +10,14 @@ use corriere_core::{Destination, DiscardReason, Message, Value};
 
 use crate::machine::budget::{COPY_COST, MESSAGE_COST};
 use crate::machine::cache::{MessageRef, RoutedMessage};
-use crate::machine::destinations::RetainedMessages;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
     /// Returns whether a send writes a record, and so needs room in the store even if no recipient stores it.
-    pub(super) fn has_record(&self, sender: ConnectionKey, message: &Message) -> bool {
-        let headers = message.headers();
-        let topic = headers.destination.as_ref().filter(|to| to.is_topic() && !to.is_temporary());
-        let is_retained = match topic.filter(|_| RetainedMessages::is_flagged(message)) {
-            None => false,
-            // A non-persistent message that clears a retained one only frees space.
-            Some(_) if self.admission.store_full_reason().is_some() => {
-                headers.is_persistent() || message.body().size() > 0
-            }
-            // A user whose retained messages fill its share can still replace and clear them.
-            Some(topic) => self.retained.growth(topic, message) > 0,
-        };
-        is_retained || self.mailboxes.state_entry_of(sender, message).is_some()
+    fn has_record(&self, sender: ConnectionKey, message: &Message) -> bool {
+        self.needs_store_to_retain(message) || self.mailboxes.state_entry_of(sender, message).is_some()
     }
 
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
