@@ -97,7 +97,7 @@ impl Cluster {
                     return ProviderError::Security { reason };
                 }
                 Some(Code::AllBrokersDown) => {
-                    deadline = deadline.min(Instant::now() + OTHER_ADDRESSES_TIMEOUT)
+                    deadline = deadline.min(Instant::now() + OTHER_ADDRESSES_TIMEOUT);
                 }
                 _ => cause = reason,
             }
