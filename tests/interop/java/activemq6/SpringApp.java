@@ -110,7 +110,7 @@ public final class SpringApp {
                 (session, browser) -> Collections.list((Enumeration<?>) browser.getEnumeration()).size());
         System.out.println("browse app.sel " + browsed);
 
-        context.getBean(JmsMessagingTemplate.class).convertAndSend("app.conv", Collections.singletonMap("k", 1));
+        context.getBean(JmsMessagingTemplate.class).convertAndSend("app.conv", (Object) Collections.singletonMap("k", 1));
         Object map = template.receiveAndConvert("app.conv");
         System.out.println("map " + map);
 
