@@ -1,14 +1,17 @@
 //! The differences between a Corriere peer, ActiveMQ-CPP and a standard OpenWire peer.
 
+use corriere_core::Value;
+
 use crate::codec::primitive::{Primitive, PrimitiveMap};
 use crate::extensions;
 
 /// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`], or
-/// one peculiarity of ActiveMQ-CPP.
+/// one peculiarity of ActiveMQ's clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
     is_corriere: bool,
     is_cpp: bool,
+    reports_first_rollback: bool,
 }
 
 impl Dialect {
@@ -17,6 +20,7 @@ impl Dialect {
         Self {
             is_corriere: extensions::is_supported_by(properties),
             is_cpp: properties.get("PlatformDetails") == Some(&Primitive::from("C++")),
+            reports_first_rollback: activemq_version(properties).is_some_and(|version| version >= [5, 17, 3]),
         }
     }
 
@@ -34,6 +38,12 @@ impl Dialect {
     /// consumers. The client itself refuses to delete a destination that is in use.
     pub(crate) fn deletes_temporaries_first(self) -> bool {
         self.is_cpp
+    }
+
+    /// Returns whether the client sends an ack of type `REDELIVERED` for every rollback, as ActiveMQ's Java client does
+    /// since 5.17.3. Other clients omit it while the message's redelivery counter is zero.
+    pub(crate) fn reports_first_rollback(self) -> bool {
+        self.reports_first_rollback
     }
 
     /// Returns whether the client releases failed messages to the broker, which starts a new epoch. Otherwise
@@ -117,4 +127,16 @@ impl Dialect {
     pub(crate) fn keeps_amqp_sections(self) -> bool {
         self.is_corriere
     }
+}
+
+/// Returns the major, minor and patch version of a peer that calls itself ActiveMQ. Ignores a vendor's suffix.
+fn activemq_version(properties: &PrimitiveMap) -> Option<[u32; 3]> {
+    if properties.get("ProviderName") != Some(&Primitive::from("ActiveMQ")) {
+        return None;
+    }
+    let Some(Primitive::Plain(Value::String(version))) = properties.get("ProviderVersion") else {
+        return None;
+    };
+    let mut numbers = version.split(['.', '-']).map_while(|number| number.parse::<u32>().ok());
+    Some([numbers.next()?, numbers.next()?, numbers.next()?])
 }

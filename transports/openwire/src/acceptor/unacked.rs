@@ -8,6 +8,7 @@ use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
 
 use crate::codec::structures as wire;
+use crate::dialect::Dialect;
 use crate::number_map::NumberMap;
 
 /// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
@@ -124,10 +125,14 @@ impl UnackedDeliveries {
     /// accounts for one rollback. This method therefore returns `true` only from a message's second rollback
     /// on this consumer onwards. An earlier rollback is known to have happened in two cases:
     /// - The client has already reported a rollback of the message.
-    /// - The message was dispatched with a redelivery counter of zero. The ActiveMQ client never reports the
-    ///   first rollback of such a message.
-    pub(super) fn record_rollback(&mut self, first: u64, last: u64) -> bool {
-        let counts = self.deliveries.get(last).is_some_and(|it| it.is_rolled_back || !it.is_redelivery);
+    /// - The message was dispatched with a redelivery counter of zero, and the client does not report the first
+    ///   rollback of such a message.
+    pub(super) fn record_rollback(&mut self, first: u64, last: u64, dialect: Dialect) -> bool {
+        let omits_first = !dialect.reports_first_rollback();
+        let counts = self
+            .deliveries
+            .get(last)
+            .is_some_and(|it| it.is_rolled_back || (omits_first && !it.is_redelivery));
         self.deliveries.range_mut(first..=last).for_each(|(_, it)| it.is_rolled_back = true);
         counts
     }

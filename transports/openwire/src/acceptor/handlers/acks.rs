@@ -199,7 +199,9 @@ impl Connection {
                     RedeliveryRequest::from_throwable(ack.poison_cause.as_ref());
                 AckKind::Redelivered { delay, cause }
             }
-            AckType::Redelivered if consumer.unacked.record_rollback(first, last) => AckKind::Retained,
+            AckType::Redelivered if consumer.unacked.record_rollback(first, last, self.dialect) => {
+                AckKind::Retained
+            }
             AckType::Delivered | AckType::Redelivered => AckKind::Delivered,
             AckType::Individual => AckKind::Individual,
             AckType::Unmatched => AckKind::Unmatched,
