@@ -3,7 +3,6 @@
 use corriere_core::Body;
 use corriere_net::security::Permission;
 use serde::Deserialize;
-use utoipa::IntoParams;
 
 use crate::context::Caller;
 use crate::error::ApiResult;
@@ -14,7 +13,7 @@ use crate::model::{FilterInfo, RetainedInfo};
 const MAX_ROWS: usize = 1_000;
 const PREVIEW_BYTES: usize = 200;
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct FilterQuery {
@@ -22,7 +21,7 @@ pub(super) struct FilterQuery {
     client: Option<String>,
 }
 
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RetainedQuery {
