@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate};
+use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
@@ -54,6 +54,7 @@ pub(crate) struct Harness {
     machine: Machine,
     pub(crate) model: Model,
     config: BrokerConfig,
+    limits: StepLimits,
     now: Timestamp,
     last_id: u64,
     wake_at: Option<Timestamp>,
@@ -140,6 +141,7 @@ impl Harness {
             slots: BTreeMap::new(),
             marks: BTreeMap::new(),
             config,
+            limits: StepLimits::default(),
             now: Timestamp(1_000_000),
             last_id: 0,
             wake_at: None,
@@ -154,6 +156,14 @@ impl Harness {
             oracle: Oracle::default(),
             log: Vec::new(),
         }
+    }
+
+    /// Limits the store operations that share a batch. The work budget stays, because this model predicts all effects
+    /// of each step. The model in `store/crash/mixed` covers the work that continues in later steps.
+    pub(crate) fn with_batch_operations(mut self, count: usize) -> Self {
+        self.limits.batch_operations = count;
+        self.machine = self.machine.with_step_limits(self.limits);
+        self
     }
 
     /// Returns the trace so far, one event per line.

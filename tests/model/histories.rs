@@ -79,7 +79,9 @@ fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
         &(strategies::config(), any::<bool>(), strategies::history(), weighted(0.75)),
         |(config, supports_paging, history, priorities)| {
             let config = BrokerConfig { prioritized_messages: priorities, ..config };
-            let mut harness = Harness::with_paging(config, supports_paging);
+            let batch_operations = [1, 2, 4_096][(case % 3) as usize];
+            let mut harness =
+                Harness::with_paging(config, supports_paging).with_batch_operations(batch_operations);
             run_history(&mut harness, &history).map_err(|Violation(text)| {
                 TestCaseError::fail(format!("trace:\n{}\n\n{text}", harness.log()))
             })?;

@@ -57,7 +57,8 @@ impl Harness {
             .collect();
         let recovered = self.model.restart(surviving_batches, &attempts, &marked, self.now)?;
         self.log.push(format!("    {recovered:?}"));
-        self.machine = Machine::recovered(self.config.clone(), recovered, true, self.now);
+        self.machine =
+            Machine::recovered(self.config.clone(), recovered, true, self.now).with_step_limits(self.limits);
         self.oracle.record_restart(&self.confirmations);
         self.slots.clear();
         self.loads.clear();

@@ -4,6 +4,7 @@
 
 use std::io::ErrorKind;
 
+use corriere_broker::machine::StepLimits;
 use corriere_store::fs::{CrashMode, Fault, Operation};
 use corriere_tests::random::{Random, env_u64};
 
@@ -149,7 +150,12 @@ fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
         let (seed, length) = (random.next(), 40 + 4 * usize::try_from(case % 40).unwrap());
         let crash_mode = crash_mode(case);
         let crashes = crashes(random.between(1, 400), 300, crash_mode, &mut random);
-        match crate::crash::runner::run(Box::new(disk), &history(seed, length), &crashes) {
+        match crate::crash::runner::run(
+            Box::new(disk),
+            &history(seed, length),
+            &crashes,
+            StepLimits::default(),
+        ) {
             Ok((case_coverage, _)) => coverage.add(&case_coverage),
             Err(failure) => panic!(
                 "seed {seed}, {length} actions, {crashes:?}\n\ntrace:\n{}\n\ndisk log:\n{}\n\n{}",
