@@ -15,6 +15,7 @@ import org.apache.camel.builder.LambdaRouteBuilder;
 import org.messaginghub.pooled.jms.JmsPoolConnectionFactory;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.SpringBootConfiguration;
+import org.springframework.boot.activemq.autoconfigure.ActiveMQConnectionFactoryCustomizer;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.context.annotation.Bean;
 import org.springframework.jms.JmsException;
@@ -46,6 +47,12 @@ public class BootShop {
 
     BootShop(JmsTemplate template) {
         this.template = template;
+    }
+
+    /** With any broker, the client waits for ever if a failover interrupts the deletion of a temporary queue. */
+    @Bean
+    static ActiveMQConnectionFactoryCustomizer requestTimeout() {
+        return factory -> factory.setRequestTimeout(30_000);
     }
 
     /** A reply to a requester that has given up fails, and is not worth a redelivery. */
