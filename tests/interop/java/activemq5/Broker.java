@@ -22,6 +22,7 @@ public final class Broker {
         }
         PolicyMap policies = new PolicyMap();
         policies.setPolicyEntries(List.of(
+                individualDeadLetters("conformance.>", "DLQ.", 0),
                 individualDeadLetters("remote.>", "DLQ.", 0),
                 individualDeadLetters("suite.dlq_name_and_expiration", "failed.", 3_600_000)));
         broker.setDestinationPolicy(policies);
