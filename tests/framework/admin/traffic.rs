@@ -12,7 +12,7 @@ users.shop = { password = 'secret', groups = ['shops'] }
 users.ada = { password = 'secret', groups = ['monitors'] }
 permissions.queues = { queue = '>', read = ['shops'], write = ['shops'], admin = ['shops'] }
 permissions.topics = { topic = '>', read = ['shops'], write = ['shops'], admin = ['shops'] }
-permissions.public = { topic = 'state.public', read = ['monitors'] }
+permissions.public = { topic = 'state.public', read = ['monitors'], write = ['shops'], admin = ['shops'] }
 ";
 
 #[tokio::test(flavor = "multi_thread")]
