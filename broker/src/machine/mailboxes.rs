@@ -274,11 +274,25 @@ pub(crate) struct Will {
     /// The last message that was routed before the first attempt to publish the will.
     pub(crate) follows: Option<StoredId>,
     pub(crate) charge: Option<Charge>,
-    /// What the record of a large will takes of a nearly full store.
+    pub(crate) has_record: bool,
+    /// What the record takes of a nearly full store.
     pub(crate) debit: Option<Arc<Debit>>,
 }
 
 impl Will {
+    pub(crate) fn new(message: Message, delay_millis: u64) -> Self {
+        Self {
+            message,
+            mailbox: 0,
+            delay_millis,
+            due: None,
+            follows: None,
+            charge: None,
+            has_record: true,
+            debit: None,
+        }
+    }
+
     pub(crate) fn to_record(&self, number: u64) -> Option<StoreOperation> {
         let mut message = Vec::new();
         encode_message(&mut message, &self.message)?;
@@ -375,10 +389,7 @@ impl Mailboxes {
         let (mailbox, delay_millis) = (fields.u64()?, fields.u64()?);
         let message = decode_message(&fields.shared_bytes(value)?).ok_or("invalid message")?;
         self.reserve_number(number.max(mailbox));
-        self.insert_will(
-            number,
-            Will { message, mailbox, delay_millis, due: None, follows: None, charge: None, debit: None },
-        );
+        self.insert_will(number, Will { mailbox, ..Will::new(message, delay_millis) });
         Ok(())
     }
 

@@ -756,6 +756,20 @@ fn full_store_delays_wills_and_refuses_only_large_ones() {
 }
 
 #[test]
+fn records_of_small_wills_stay_within_a_share_of_the_store_and_block_no_send() {
+    let mut harness = Harness::new();
+    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
+    for n in 1..=3 {
+        let will = Some(Arc::new(with_body(message(&topic("wills"), n), 2_000)));
+        open(&mut harness, &format!("device-{n}"), OpenMailbox { will, ..durable() });
+    }
+    assert_eq!(records(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 1);
+    let sender = harness.connect();
+    let request = harness.send(sender, with_body(persistent_retained("a", 4), 15_000));
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
 fn slow_mailbox_drops_only_what_it_gets_at_most_once_and_blocks_no_publisher() {
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
     let sender = harness.connect();

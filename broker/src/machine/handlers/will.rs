@@ -9,12 +9,11 @@ use std::time::Duration;
 use corriere_core::message::RETAIN;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
-use corriere_core::{DiscardReason, Message, Timestamp};
+use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 use corriere_store::EnqueueReason;
 
 use super::routing::{check_sendable, no_destination};
 use crate::internal;
-use crate::machine::accounts::Debit;
 use crate::machine::admission::{Demand, Origin};
 use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
@@ -22,15 +21,18 @@ use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::footprint::weight;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
-use crate::machine::mailboxes::{MailboxWrite, Will};
+use crate::machine::mailboxes::{self, MailboxWrite, Will};
 use crate::machine::records::RecordKey;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
 use crate::machine::timers::{MailboxTimer, Timer};
+use crate::machine::warnings::WarningKind;
 
 /// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// About how many times its size a record reserves in the journal's checkpoint.
+const RECORD_SPACE_FACTOR: u64 = 6;
 
 impl Machine {
     /// Validates and charges the will of `connection`. The caller must set its mailbox.
@@ -56,44 +58,50 @@ impl Machine {
             Some(account) => Some(account.charge(Resource::Consumers, weight(message.size()) - 1)?),
             None => None,
         };
-        let debit = self.debit_will(connection, message.size())?;
-        let mut message = message.clone();
-        job::set_owner(&mut message, self.schedule_owner(connection));
-        Ok(Will {
-            message,
-            mailbox: 0,
-            delay_millis: milliseconds(delay),
-            due: None,
-            follows: None,
-            charge,
-            debit,
-        })
+        let mut will = Will::new(message.clone(), milliseconds(delay));
+        will.charge = charge;
+        job::set_owner(&mut will.message, self.schedule_owner(connection));
+        self.reserve_will_record(connection, destination, &mut will)?;
+        Ok(will)
     }
 
-    /// Charges a large will to a nearly full store. A small one always fits, so that devices can connect and drain it.
-    fn debit_will(
-        &self,
+    /// Charges the record of `will` to a nearly full store. Without room, a small will stays in memory, because devices
+    /// must be able to connect and drain the store.
+    fn reserve_will_record(
+        &mut self,
         connection: ConnectionKey,
-        size: usize,
-    ) -> Result<Option<Arc<Debit>>, ProviderError> {
-        if weight(size) == 1 {
-            return Ok(None);
+        destination: &Destination,
+        will: &mut Will,
+    ) -> Result<(), ProviderError> {
+        // Wills have a share of their own, or those of connected devices would block their user's sends.
+        let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
+        let size = will.message.size();
+        let bytes = size as u64 * RECORD_SPACE_FACTOR;
+        if self.admission.store_full_reason().is_none() && bytes <= self.store_account.remaining(&payer) {
+            if self.store_account.share().is_some() {
+                will.debit = Some(self.store_account.debit(&payer, bytes));
+            }
+            return Ok(());
         }
-        let (user, size) = (self.clients.user(connection), size as u64);
-        if self.admission.store_full_reason().is_some() || self.store_account.remaining(&user) < size {
-            let reason =
-                format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
+        let reason = format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
+        if weight(size) > 1 {
             return Err(ProviderError::QuotaExceeded { reason });
         }
-        if self.store_account.share().is_none() {
-            return Ok(None);
+        will.has_record = false;
+        // All devices share one warning, because each can have a topic of its own.
+        if let Some(topic) = mailboxes::common_topic()
+            && self.warnings.is_due(&topic, WarningKind::Full, self.context.now())
+        {
+            self.warn(destination.clone(), None, format!("{reason}; a restart would lose it"));
         }
-        Ok(Some(self.store_account.debit(&user, size)))
+        Ok(())
     }
 
     pub(super) fn add_will(&mut self, will: Will) -> u64 {
         let number = self.mailboxes.next_number();
-        if let Some(record) = will.to_record(number).expected() {
+        if will.has_record
+            && let Some(record) = will.to_record(number).expected()
+        {
             self.writes.push(record);
         }
         self.mailboxes.insert_will(number, will);
@@ -147,8 +155,6 @@ impl Machine {
     pub(super) fn publish_will(&mut self, number: u64) {
         let now = self.context.wall();
         let Some(will) = self.mailboxes.will(number).expected() else { return };
-        // The message takes the place of the record.
-        drop(will.debit.take());
         let mut message = will.message.clone();
         let Some(target) = message.headers().destination.clone().expected() else { return };
         // While the will was waiting for room, its device may have come back and said so.
