@@ -54,7 +54,7 @@ async fn lasting_outage_ends_the_connection() {
     let mut nats = Nats::start(1, "");
     let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
     nats.kill(0);
-    wait_until(async || consumer.is_closed()).await;
+    wait_until(async || consumer.receive().await.is_err()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +66,7 @@ async fn deleted_stream_is_created_again_and_ends_the_connections_of_its_consume
     let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
     native(&nats).await.delete_stream("corriere-queue-q").await.unwrap();
     send(&session, "q", &Message::text("kept")).await.unwrap();
-    wait_until(async || consumer.is_closed()).await;
+    wait_until(async || consumer.receive().await.is_err()).await;
     assert_eq!(next_text(&consume(&session, "q").await.unwrap()).await, "kept");
 }
 
