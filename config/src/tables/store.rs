@@ -33,6 +33,7 @@ pub struct StoreConfig {
     #[key(default = "10s", positive, equivalent = "`lease-database-locker`")]
     pub lease_duration: Duration,
     /// Size of each journal segment, rounded down to a multiple of 4 KiB.
+    /// Outside a cluster, the default is at most 1/32 of `store_limit`.
     #[key(default = "32MiB", min = MIN_FILE_LENGTH as i64, max = 1 << 30)]
     #[key(equivalent = "`maxFileLength`, `journalMaxFileLength`")]
     pub max_file_length: u64,
