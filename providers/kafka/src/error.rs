@@ -1,10 +1,15 @@
 //! Classifies the errors of librdkafka, and forwards its log.
 
+use std::time::{Duration, Instant};
+
 use corriere_core::provider::ProviderError;
+use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
 pub(crate) const BROKER_NAME: &str = "Kafka";
+/// The time between warnings about failed connections. In an outage, each client reports dozens per second.
+const CONNECTION_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn code(error: &KafkaError) -> Option<Code> {
     match error {
@@ -55,10 +60,26 @@ pub(crate) fn rejected(reason: String) -> ProviderError {
 }
 
 pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
-    // The clients share their properties, and each warns about those that are meant for the others.
-    if level as i32 > RDKafkaLogLevel::Warning as i32 || facility == "CONFWARN" {
-        tracing::debug!(facility, text, "librdkafka");
-    } else {
+    if level as i32 <= RDKafkaLogLevel::Warning as i32 && should_warn(facility) {
         tracing::warn!(facility, text, "librdkafka");
+    } else {
+        tracing::debug!(facility, text, "librdkafka");
+    }
+}
+
+fn should_warn(facility: &str) -> bool {
+    static LAST_CONNECTION_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+    match facility {
+        // The clients share their properties, and each warns about those that are meant for the others.
+        "CONFWARN" => false,
+        "FAIL" => {
+            let mut last = LAST_CONNECTION_WARNING.lock();
+            let is_due = last.is_none_or(|time| time.elapsed() >= CONNECTION_WARNING_INTERVAL);
+            if is_due {
+                *last = Some(Instant::now());
+            }
+            is_due
+        }
+        _ => true,
     }
 }

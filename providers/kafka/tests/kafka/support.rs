@@ -65,8 +65,8 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
 
 /// Returns the node's URL. `options` is empty or starts with `&`.
 pub(crate) fn url(options: &str) -> String {
-    // A member learns of a rebalance with its next heartbeat.
-    format!("{}?kafka.heartbeat.interval.ms=200{options}", SERVER.kafka.url())
+    // A member learns of a rebalance with its next heartbeat. A busy machine must not get it evicted.
+    format!("{}?kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000{options}", SERVER.kafka.url())
 }
 
 pub(crate) fn native_client(group: &str) -> ClientConfig {
