@@ -54,6 +54,8 @@ impl Driver for NatsDriver {
         Capability::Wildcards,
     ];
 
+    const PREFETCH: Option<u32> = None;
+
     const CAN_PIPELINE_OUTPUTS: bool = false;
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
