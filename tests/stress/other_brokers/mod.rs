@@ -112,7 +112,7 @@ impl Producers {
                 Ok(_) => self.confirmed[key].store(item.1 + 1, Ordering::SeqCst),
                 Err(error) => println!("{item:?} was not confirmed: {error}"),
             }
-            sleep(Duration::from_millis(150)).await;
+            sleep(Duration::from_millis(400)).await;
         }
     }
 

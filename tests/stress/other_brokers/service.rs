@@ -65,7 +65,7 @@ fn record(queue: &str, (key, number): Item) {
 async fn forward_item(item: Item) -> Item {
     record(INPUT, item);
     // The faults should find messages in progress.
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    tokio::time::sleep(Duration::from_millis(130)).await;
     item
 }
 
