@@ -144,7 +144,7 @@ fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents
                     omissions.push(format!("{prepared_branches} prepared XA branch(es)"));
                 }
                 if retained_messages > 0 {
-                    omissions.push(format!("{retained_messages} retained message(s)"));
+                    omissions.push(format!("{retained_messages} retaining topic(s)"));
                 }
                 if mqtt_subscriptions > 0 {
                     omissions.push(format!("{mqtt_subscriptions} MQTT session(s) or shared subscription(s)"));
