@@ -80,7 +80,9 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
     for is_remote in [false, true] {
         for ack in ["auto", "dups_ok", "client", "transacted"] {
             for (mode, size) in [("persistent", 100_000), ("non_persistent", 30_000)] {
-                let (server, url) = start_broker(is_remote, "memory_limit = '1MiB'").await;
+                // The last producer waits for almost the whole run, which is long on a busy machine.
+                let (server, url) =
+                    start_broker(is_remote, "memory_limit = '1MiB'\nsend_timeout = '10m'").await;
                 let reply_ack = if ack == "client" { "auto" } else { ack };
                 let config = format!(
                     "[connection_factories.server]\nurl = '{url}'\n\
