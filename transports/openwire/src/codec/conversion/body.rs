@@ -18,9 +18,11 @@ use crate::codec::structures::{Message, MessageKind};
 pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, ConversionError> {
     let content = content(message, limits)?;
     match message.kind {
-        MessageKind::Plain => content.map_or(Ok(Body::Empty), |content| {
-            Err(ConversionError::UnexpectedBody { length: content.len() })
-        }),
+        MessageKind::Plain => match content.map_or(0, |content| content.len()) {
+            // Artemis sends empty content instead of none.
+            0 => Ok(Body::Empty),
+            length => Err(ConversionError::UnexpectedBody { length }),
+        },
         MessageKind::Text => {
             let text = content.map(|content| read_text(&content)).transpose();
             text.map(|text| Body::Text(text.flatten())).map_err(ConversionError::Body)

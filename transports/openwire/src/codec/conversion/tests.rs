@@ -358,3 +358,9 @@ fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_se
     assert_eq!(for_java.marshalled_properties, None);
     assert_eq!(Message::for_peer(&message, true).unwrap().to_core(ConversionLimits::default()), Ok(message));
 }
+
+#[test]
+fn plain_message_with_empty_content_has_no_body() {
+    let plain = Message { content: Some("".into()), ..Message::default() };
+    assert_eq!(body::read(&plain, ConversionLimits::default()), Ok(Body::Empty));
+}
