@@ -50,6 +50,8 @@ async fn restarts_neither_repeat_nor_reset_a_job_and_missed_occurrences_collapse
         assert!(runs_after(&app, HOUR - 1).await.is_empty());
         let app = app.restart().await;
         assert_eq!(runs_after(&app, 1).await, [1]);
+        // The crash must not undo the acknowledgement of the report.
+        app.idle().await;
         let app = app.crash().await;
         assert!(runs_after(&app, 1).await.is_empty());
 
