@@ -65,8 +65,8 @@ impl Machine {
         Ok(will)
     }
 
-    /// Charges the record of `will` to a nearly full store. Without room, a small will stays in memory, because devices
-    /// must be able to connect and drain the store.
+    /// Charges the record of `will` to a nearly full store. Beyond the share, a small will stays in memory, because
+    /// devices must be able to connect and drain the store.
     fn reserve_will_record(
         &mut self,
         connection: ConnectionKey,
@@ -77,14 +77,17 @@ impl Machine {
         let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
         let size = will.message.size();
         let bytes = size as u64 * RECORD_SPACE_FACTOR;
-        if self.admission.store_full_reason().is_none() && bytes <= self.store_account.remaining(&payer) {
+        let is_small = weight(size) == 1;
+        // A full store still accepts records.
+        let is_accepted = is_small || self.admission.store_full_reason().is_none();
+        if is_accepted && bytes <= self.store_account.remaining(&payer) {
             if self.store_account.share().is_some() {
                 will.debit = Some(self.store_account.debit(&payer, bytes));
             }
             return Ok(());
         }
         let reason = format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
-        if weight(size) > 1 {
+        if !is_small {
             return Err(ProviderError::QuotaExceeded { reason });
         }
         will.has_record = false;
