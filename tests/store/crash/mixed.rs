@@ -364,7 +364,7 @@ impl History {
 
     fn connect_device(&mut self, user: &str) {
         // A will survives a crash only if it fits the share for wills.
-        self.broker.step(Input::StoreReserve { bytes: None });
+        self.free_store();
         let route: Route = ("topic://t.b", &[Reader::DurableRed, Reader::Mailbox]);
         let (number, will) = self.single_message(route, Outcome::Confirmed);
         let connection = self.connect(user, Some(format!("{user}/{number}").into()));
