@@ -9,7 +9,7 @@ use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, FullPolicy};
 use corriere_core::DestinationPattern;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::fs::{CrashMode, SimFileSystem};
-use corriere_tests::client_helpers::{eventually, next, queue, send_text, text};
+use corriere_tests::client_helpers::{eventually, next, queue, send_text, text, wait_until};
 
 struct Fixture {
     files: SimFileSystem,
@@ -100,6 +100,9 @@ async fn idle_queues_are_removed_from_memory_and_store() {
     }
     send_text(&fixture.session, &queue("backlog"), "kept").await;
     fixture.pass_minutes(15).await;
+    // So many queues take several steps.
+    let is_done = || fixture.broker.destinations().len() <= 1 && fixture.broker.pending_writes() == 0;
+    wait_until("the idle queues are removed", is_done).await;
     assert_eq!(fixture.broker.destinations(), [queue("backlog")]);
     assert_eq!(fixture.crash().await.broker.destinations(), [queue("backlog")]);
 }
