@@ -109,8 +109,8 @@ pub fn decode_operations(bytes: &Bytes) -> Result<Vec<StoreOperation>, &'static 
                 StoreOperation::Remove { stored, reason, transaction }
             }
             Change::DeliveryState { stored, state } => StoreOperation::DeliveryState { stored, state },
-            Change::PutRecord(record) => StoreOperation::PutRecord(record),
-            Change::DeleteRecord(key) => StoreOperation::DeleteRecord(key),
+            Change::PutFact(fact) => StoreOperation::PutFact(fact),
+            Change::DeleteFact(key) => StoreOperation::DeleteFact(key),
             Change::Prepare(xid) => StoreOperation::Prepare(xid),
             Change::Commit(transaction) => StoreOperation::Commit(transaction),
             Change::Rollback(transaction) => StoreOperation::Rollback(transaction),

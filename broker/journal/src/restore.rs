@@ -110,14 +110,14 @@ fn extract(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io::Re
 /// Recovers the copy as after a crash, and removes what it knows about a cluster.
 fn recover(files: &Arc<dyn FileSystem>, options: &JournalOptions) -> Result<(), String> {
     let store = JournalStore::open_stepwise(Arc::clone(files), options.clone()).map_err(describe)?;
-    remove_replica_records(&store).and_then(|()| store.close()).map_err(|error| error.to_string())
+    remove_replica_facts(&store).and_then(|()| store.close()).map_err(|error| error.to_string())
 }
 
-fn remove_replica_records(store: &JournalStore) -> Result<(), StoreError> {
+fn remove_replica_facts(store: &JournalStore) -> Result<(), StoreError> {
     let mut removals = Vec::new();
-    for record in store.contents()?.records {
-        if record.is_replica_state() {
-            removals.push(StoreOperation::DeleteRecord(record.key));
+    for fact in store.contents()?.facts {
+        if fact.is_replica_state() {
+            removals.push(StoreOperation::DeleteFact(fact.key));
         }
     }
     if removals.is_empty() {

@@ -41,7 +41,7 @@ pub(crate) enum OnStored {
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
     /// Let the retained message of a topic leave memory.
     Retained(Destination, RetainedIds),
-    /// Confirm a send or commit that has waited for the record of a retained message. It succeeds even if the record
+    /// Confirm a send or commit that has waited for the fact of a retained message. It succeeds even if the fact
     /// was rejected, because its messages have been enqueued.
     Enqueued(RequestId),
     /// Continue a change of a mailbox.

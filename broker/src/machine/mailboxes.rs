@@ -3,7 +3,7 @@
 //!
 //! A mailbox is the only subscription of a private topic, and each filter is a binding that forwards to that topic.
 //! The topic's name is a wildcard, so the broker treats it like the topic of any wildcard subscription: messages keep
-//! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in records.
+//! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in facts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use hashlink::DefaultHashBuilder;
 
 use super::accounts::Debit;
 use super::cache::RoutedMessage;
+use super::facts::{FactKey, Fields, MailboxPart};
 use super::footprint;
 use super::ids::{ConnectionKey, QueueKey, RequestId, Target};
 use super::queue::Shedding;
-use super::records::{Fields, MailboxPart, RecordKey};
 
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
 pub(crate) const GROUP_MARKER: &str = "$corriere.group.";
 
-/// The size of an entry of the state without its value, including its record.
+/// The size of an entry of the state without its value, including its fact.
 const STATE_ENTRY_BYTES: usize = 192;
 
 /// The most filters of one mailbox. Closing its connection visits all of them in one step.
@@ -156,7 +156,7 @@ impl Mailbox {
         Ok(())
     }
 
-    /// Returns the parts that have records if the mailbox is durable, apart from replays.
+    /// Returns the parts that have facts if the mailbox is durable, apart from replays.
     pub(crate) fn parts(&self) -> impl Iterator<Item = MailboxPart> {
         let filters = self.filters().map(|filter| MailboxPart::Filter(filter.id));
         filters.chain(self.state.keys().copied().map(MailboxPart::State)).chain([MailboxPart::Lifetime])
@@ -274,8 +274,8 @@ pub(crate) struct Will {
     /// The last message that was routed before the first attempt to publish the will.
     pub(crate) follows: Option<StoredId>,
     pub(crate) charge: Option<Charge>,
-    pub(crate) has_record: bool,
-    /// What the record takes of a nearly full store.
+    pub(crate) has_fact: bool,
+    /// What the fact takes of a nearly full store.
     pub(crate) debit: Option<Arc<Debit>>,
 }
 
@@ -288,16 +288,16 @@ impl Will {
             due: None,
             follows: None,
             charge: None,
-            has_record: true,
+            has_fact: true,
             debit: None,
         }
     }
 
-    pub(crate) fn to_record(&self, number: u64) -> Option<StoreOperation> {
+    pub(crate) fn to_fact(&self, number: u64) -> Option<StoreOperation> {
         let mut message = Vec::new();
         encode_message(&mut message, &self.message)?;
         Some(
-            RecordKey::Will(number)
+            FactKey::Will(number)
                 .put(Fields::default().u64(self.mailbox).u64(self.delay_millis).bytes(&message)),
         )
     }

@@ -125,7 +125,7 @@ impl<C: Continuation> StoreWrites<C> {
             operation,
             StoreOperation::Append { .. }
                 | StoreOperation::CreateSubscription { .. }
-                | StoreOperation::PutRecord(_)
+                | StoreOperation::PutFact(_)
                 | StoreOperation::Commit(_)
                 | StoreOperation::Prepare(_)
         );

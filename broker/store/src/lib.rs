@@ -3,6 +3,7 @@
 
 #[doc(hidden)]
 pub mod codec;
+mod fact;
 #[cfg(feature = "testing")]
 mod fake;
 #[doc(hidden)]
@@ -12,7 +13,6 @@ pub mod job_id;
 mod memory;
 #[doc(hidden)]
 pub mod producers;
-mod record;
 mod recovered;
 
 use std::collections::BTreeMap;
@@ -31,18 +31,18 @@ use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
 pub use codec::message::{decode_message, encode_message};
+pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE};
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use fake::FakeStore;
 pub use memory::MemoryStore;
 pub use producers::{RecentProducers, Sequences, send_id};
-pub use record::{REPLICA_PREFIX, RETAINED_QUEUE, Record};
 pub use recovered::{
     LifetimeStats, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription,
 };
 
-/// Storage for persistent messages, their delivery state and [`Record`]s.
+/// Storage for persistent messages, their delivery state and [`Fact`]s.
 ///
 /// Messages in a queue or durable subscription (a [`Recipient`]) are ordered by priority and sequence number.
 /// Each recipient numbers its messages consecutively as they become visible to consumers: the n-th message
@@ -454,11 +454,11 @@ pub enum StoreOperation {
         /// The new state.
         state: DeliveryState,
     },
-    /// Stores a record, and replaces any record with the same key. A full store accepts this for as long as its disk has
-    /// room. To make a record depend on a transaction, put it in the batch of the commit.
-    PutRecord(Record),
-    /// Deletes the record with this key, if there is one.
-    DeleteRecord(Arc<str>),
+    /// Stores a fact, and replaces any fact with the same key. A full store accepts this for as long as its disk has
+    /// room. To make a fact depend on a transaction, put it in the batch of the commit.
+    PutFact(Fact),
+    /// Deletes the fact with this key, if there is one.
+    DeleteFact(Arc<str>),
     /// Prepares an XA transaction, which then survives restarts until it is committed or rolled back.
     Prepare(Xid),
     /// Commits a transaction.
@@ -779,8 +779,8 @@ impl StoreOperation {
             | Self::CreateSubscription { .. }
             | Self::RemoveSubscription(_)
             | Self::RemoveQueue(_)
-            | Self::PutRecord(_)
-            | Self::DeleteRecord(_)
+            | Self::PutFact(_)
+            | Self::DeleteFact(_)
             | Self::Prepare(_)
             | Self::Commit(_) => Durability::Durable,
             Self::Remove { transaction: None, .. }

@@ -7,7 +7,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, MessageId, Timestamp};
 
-use super::{DeliveryState, Recipient, Record, Sequences, StoredId, SubscriptionName};
+use super::{DeliveryState, Fact, Recipient, Sequences, StoredId, SubscriptionName};
 
 /// The contents of a store when it was opened, without message bodies.
 #[derive(Clone, Debug, Default)]
@@ -17,8 +17,8 @@ pub struct Recovered {
     pub queues: Vec<RecoveredQueue>,
     /// All durable subscriptions, in creation order.
     pub subscriptions: Vec<RecoveredSubscription>,
-    /// All records, sorted by key.
-    pub records: Vec<Record>,
+    /// All facts, sorted by key.
+    pub facts: Vec<Fact>,
     /// In-doubt transactions, in the order they were prepared.
     pub prepared: Vec<PreparedTransaction>,
     /// The [`send_id`](super::send_id)s of the committed sends of recently active producers, for duplicate

@@ -302,7 +302,7 @@ impl Context {
         let contents = storage.machine.recovered().await?;
         let has_data = !contents.queues.is_empty()
             || !contents.subscriptions.is_empty()
-            || !contents.records.is_empty()
+            || !contents.facts.is_empty()
             || !contents.prepared.is_empty();
         drop(contents);
         storage.claim(&self.options.name).await?;

@@ -1,6 +1,6 @@
 //! The Raft state machine: the journal that holds the broker's messages.
 //!
-//! The machine keeps its own state in records, so that the state is atomic with the messages and is part of every
+//! The machine keeps its own state in facts, so that the state is atomic with the messages and is part of every
 //! snapshot.
 
 use std::io;
@@ -118,7 +118,7 @@ impl Machine {
         let (_state, journal) = (self.0.state.lock().await, self.journal());
         let contents = blocking(move || journal.contents()).await;
         let mut contents = contents.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
-        contents.records.retain(|it| !it.is_replica_state());
+        contents.facts.retain(|it| !it.is_replica_state());
         Ok(contents)
     }
 

@@ -1,4 +1,4 @@
-//! The state machine's own state, which it keeps in the journal's records.
+//! The state machine's own state, which it keeps in the journal's facts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use corriere_journal::replica::decode_operations;
 use corriere_journal::{InFlight, JournalStore};
-use corriere_store::{REPLICA_PREFIX, Record, Recovered, StoreError, StoreOperation};
+use corriere_store::{Fact, REPLICA_PREFIX, Recovered, StoreError, StoreOperation};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
@@ -16,13 +16,13 @@ use super::{journal, registers};
 use crate::error::Error;
 use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership};
 
-/// The record with the [`Header`] as JSON. The value of every other record is one integer.
+/// The fact with the [`Header`] as JSON. The value of every other fact is one integer.
 const HEADER: &str = "header";
-/// The record with the index of the last applied entry.
+/// The fact with the index of the last applied entry.
 const APPLIED: &str = "applied";
-/// The record with the hash of the applied entries.
+/// The fact with the hash of the applied entries.
 const HASH: &str = "hash";
-/// Followed by an index, the record of a mark of the [`History`]. The remaining records are named after their register.
+/// Followed by an index, the fact of a mark of the [`History`]. The remaining facts are named after their register.
 const MARK_PREFIX: &str = "mark-";
 
 #[derive(Default)]
@@ -64,14 +64,13 @@ impl State {
 
     pub(super) fn read(contents: &Recovered) -> io::Result<Self> {
         let (mut state, mut hash) = (Self::default(), None);
-        for record in &contents.records {
-            let Some(name) = record.key.strip_prefix(REPLICA_PREFIX) else { continue };
+        for fact in &contents.facts {
+            let Some(name) = fact.key.strip_prefix(REPLICA_PREFIX) else { continue };
             if name == HEADER {
-                state.header = serde_json::from_slice(&record.value)?;
+                state.header = serde_json::from_slice(&fact.value)?;
                 continue;
             }
-            let integer =
-                u64::from_le_bytes(<[u8; 8]>::try_from(&record.value[..]).map_err(io::Error::other)?);
+            let integer = u64::from_le_bytes(<[u8; 8]>::try_from(&fact.value[..]).map_err(io::Error::other)?);
             if name == APPLIED {
                 state.index = integer;
             } else if name == HASH {
@@ -107,7 +106,7 @@ impl State {
     }
 
     pub(super) fn header_operation(&self) -> io::Result<StoreOperation> {
-        Ok(StoreOperation::PutRecord(Record::new(key(HEADER), serde_json::to_vec(&self.header)?)))
+        Ok(StoreOperation::PutFact(Fact::new(key(HEADER), serde_json::to_vec(&self.header)?)))
     }
 
     /// Returns the operations that end each batch. They store the index and the hash of the last applied entry.
@@ -118,7 +117,7 @@ impl State {
     /// Marks the last applied entry in the history, and adds the operations that store the mark.
     pub(super) fn mark(&mut self, operations: &mut Vec<StoreOperation>) {
         if let Some(dropped) = self.history.mark() {
-            operations.push(StoreOperation::DeleteRecord(key(&format!("{MARK_PREFIX}{dropped}"))));
+            operations.push(StoreOperation::DeleteFact(key(&format!("{MARK_PREFIX}{dropped}"))));
         }
         operations.push(set_integer(&format!("{MARK_PREFIX}{}", self.index), self.history.hash()));
     }
@@ -175,5 +174,5 @@ fn key(name: &str) -> Arc<str> {
 }
 
 fn set_integer(name: &str, value: u64) -> StoreOperation {
-    StoreOperation::PutRecord(Record::new(key(name), value.to_le_bytes().to_vec()))
+    StoreOperation::PutFact(Fact::new(key(name), value.to_le_bytes().to_vec()))
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::{
-    Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, Record, RecoveredMessage, StoreError,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Fact, Recipient, RecoveredMessage, StoreError,
     StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };
 
@@ -17,7 +17,7 @@ use super::changes::{Change, ChangeBuffer};
 use super::pages::Pages;
 use super::producers::Producers;
 use super::rows::{
-    Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription, record_row,
+    Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription, fact_row,
 };
 use super::tables::{Row, Table};
 
@@ -37,10 +37,10 @@ pub(super) struct Index {
     /// The ids of deleted queues and subscriptions that still have messages in the database.
     pub(super) removed_queues: BTreeSet<u64>,
     pub(super) last_message: u64,
-    /// The highest row key assigned to a queue, a record or a prepared transaction. Keys are never reused.
+    /// The highest row key assigned to a queue, a fact or a prepared transaction. Keys are never reused.
     pub(super) last_row: u64,
-    /// The row and the message of each record.
-    pub(super) records: HashMap<Arc<str>, (u64, Option<StoredId>)>,
+    /// The row and the message of each fact.
+    pub(super) facts: HashMap<Arc<str>, (u64, Option<StoredId>)>,
     entries: BTreeMap<u64, Entry>,
     queues: BTreeMap<u64, Queue>,
     queue_ids: HashMap<Recipient, u64>,
@@ -81,8 +81,8 @@ impl Index {
                 StoreOperation::Remove { stored, .. } | StoreOperation::DeliveryState { stored, .. } => {
                     require(stored.0);
                 }
-                StoreOperation::PutRecord(Record { key, .. }) | StoreOperation::DeleteRecord(key) => {
-                    if let Some((_, Some(stored))) = self.records.get(key) {
+                StoreOperation::PutFact(Fact { key, .. }) | StoreOperation::DeleteFact(key) => {
+                    if let Some((_, Some(stored))) = self.facts.get(key) {
                         require(stored.0);
                     }
                 }
@@ -142,9 +142,7 @@ impl Index {
                 limit("subscription name", subscription.name.len(), MAX_TEXT_BYTES)?;
                 limit("selector", selector.as_deref().map_or(0, str::len), MAX_TEXT_BYTES)
             }
-            StoreOperation::PutRecord(record) => {
-                limit("record", record.key.len() + record.value.len(), PART_BYTES)
-            }
+            StoreOperation::PutFact(fact) => limit("fact", fact.key.len() + fact.value.len(), PART_BYTES),
             StoreOperation::Prepare(xid) => {
                 limit("transaction id", xid.global.len() + xid.branch.len(), MAX_TEXT_BYTES)?;
                 failure(&StoreTransaction::Xa(xid.clone())).map_or(Ok(()), Err)
@@ -189,13 +187,13 @@ impl Index {
                     .push(Staged::Remove { id: stored.0, outcome: (*reason).into() });
             }
             StoreOperation::DeliveryState { stored, state } => self.update(stored.0, |old| *old = *state),
-            StoreOperation::PutRecord(record) => {
-                self.delete_record(&record.key);
+            StoreOperation::PutFact(fact) => {
+                self.delete_fact(&fact.key);
                 let row = self.next_row();
-                self.buffer.push(Table::Records, row, Change::Insert(record_row(record)));
-                self.records.insert(Arc::clone(&record.key), (row, record.message));
+                self.buffer.push(Table::Facts, row, Change::Insert(fact_row(fact)));
+                self.facts.insert(Arc::clone(&fact.key), (row, fact.message));
             }
-            StoreOperation::DeleteRecord(key) => self.delete_record(key),
+            StoreOperation::DeleteFact(key) => self.delete_fact(key),
             StoreOperation::Prepare(xid) => self.prepare(xid),
             StoreOperation::Commit(id) => self.commit(id),
             StoreOperation::Rollback(id) => self.roll_back(id),
@@ -203,9 +201,9 @@ impl Index {
         Ok(())
     }
 
-    fn delete_record(&mut self, key: &str) {
-        let Some((row, message)) = self.records.remove(key) else { return };
-        self.buffer.push(Table::Records, row, Change::Delete);
+    fn delete_fact(&mut self, key: &str) {
+        let Some((row, message)) = self.facts.remove(key) else { return };
+        self.buffer.push(Table::Facts, row, Change::Delete);
         if let Some(stored) = message {
             self.remove(stored.0, Outcome::Other);
         }

@@ -64,7 +64,7 @@ impl Journal {
         let store = JournalStore::open(Arc::new(Disk), options.clone())?;
         let recovered = store.open(Box::new(drop))?.recovered;
         let id = match &recovered.queues[..] {
-            _ if !recovered.subscriptions.is_empty() || !recovered.records.is_empty() => None,
+            _ if !recovered.subscriptions.is_empty() || !recovered.facts.is_empty() => None,
             [] => Some(RandomState::new().hash_one(&options.directory) >> 1 | 1),
             [queue] => queue.destination.name().strip_prefix(QUEUE_PREFIX).and_then(|id| id.parse().ok()),
             _ => None,

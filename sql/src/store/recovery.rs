@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use corriere_core::{MessageId, Timestamp};
 use corriere_store::{
-    DeliveryState, PageSummary, PreparedTransaction, Record, Recovered, RecoveredMessage, RecoveredQueue,
+    DeliveryState, Fact, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
     RecoveredSubscription, StoreTransaction, StoredId,
 };
 
@@ -16,14 +16,14 @@ use super::index::Index;
 use super::pages::{IS_PAGED, Pages};
 use super::producers::Producers;
 use super::reader::Reader;
-use super::rows::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, parse_record, priority};
+use super::rows::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, parse_fact, priority};
 use super::tables::{Row, Table};
 
 const ALL_ROWS: &str = "1 = 1";
 /// The number of pages whose messages one query lists.
 const PAGES_PER_QUERY: usize = 64;
-/// The number of records that one query reads, so that none runs into the statement timeout.
-const RECORDS_PER_QUERY: usize = 10_000;
+/// The number of facts that one query reads, so that none runs into the statement timeout.
+const FACTS_PER_QUERY: usize = 10_000;
 
 /// Recovers the store. The writer must already be running, because it commits the changes made during
 /// recovery and renews the lease.
@@ -34,7 +34,7 @@ pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
         pipeline.checkpoint().await?;
     }
     restore_index(&mut reader).await?;
-    let records = restore_records(&mut reader).await?;
+    let facts = restore_facts(&mut reader).await?;
     count_interrupted_deliveries(&mut reader).await?;
 
     let staged = pipeline
@@ -51,28 +51,28 @@ pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
     reader.session.close().await;
     let recovered = assemble(&mut pipeline.state.lock().index, &listed, &in_doubt);
     pipeline.checkpoint().await?;
-    Ok(Recovered { records, ..recovered })
+    Ok(Recovered { facts, ..recovered })
 }
 
-async fn restore_records(Reader { pipeline, session }: &mut Reader<'_>) -> Result<Vec<Record>> {
-    let (mut records, mut last) = (Vec::new(), 0);
+async fn restore_facts(Reader { pipeline, session }: &mut Reader<'_>) -> Result<Vec<Fact>> {
+    let (mut facts, mut last) = (Vec::new(), 0);
     loop {
-        let condition = format!("id > {last} ORDER BY id LIMIT {RECORDS_PER_QUERY}");
-        let rows = session.select(Table::Records, &condition).await?;
+        let condition = format!("id > {last} ORDER BY id LIMIT {FACTS_PER_QUERY}");
+        let rows = session.select(Table::Facts, &condition).await?;
         if rows.is_empty() {
             break;
         }
         for (id, row) in rows {
-            let record = parse_record(&row).ok_or_else(|| {
+            let fact = parse_fact(&row).ok_or_else(|| {
                 session.inconsistent(format!("has an invalid row with id {id} in table `corriere_records`"))
             })?;
-            pipeline.state.lock().index.records.insert(Arc::clone(&record.key), (id, record.message));
-            records.push(record);
+            pipeline.state.lock().index.facts.insert(Arc::clone(&fact.key), (id, fact.message));
+            facts.push(fact);
             last = id;
         }
     }
-    records.sort_unstable_by(|left, right| left.key.cmp(&right.key));
-    Ok(records)
+    facts.sort_unstable_by(|left, right| left.key.cmp(&right.key));
+    Ok(facts)
 }
 
 /// Reads the messages that page summaries cannot describe, from only those pages that have any.

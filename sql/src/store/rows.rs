@@ -7,7 +7,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
 use corriere_store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, Record, RecoveredMessage,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, Fact, LifetimeStats, Recipient, RecoveredMessage,
     RemoveReason, StoredId, SubscriptionName,
 };
 use serde::{Deserialize, Serialize};
@@ -198,16 +198,16 @@ impl PreparedPart {
     }
 }
 
-pub(super) fn record_row(record: &Record) -> Row {
-    let data = [record.key.as_bytes(), &record.value[..]].concat();
-    Row::new(&[record.key.len() as u64], &[record.message.map(|stored| stored.0)], data.into())
+pub(super) fn fact_row(fact: &Fact) -> Row {
+    let data = [fact.key.as_bytes(), &fact.value[..]].concat();
+    Row::new(&[fact.key.len() as u64], &[fact.message.map(|stored| stored.0)], data.into())
 }
 
-/// The inverse of [`record_row`]. Returns `None` if the row is invalid.
-pub(super) fn parse_record(row: &Row) -> Option<Record> {
+/// The inverse of [`fact_row`]. Returns `None` if the row is invalid.
+pub(super) fn parse_fact(row: &Row) -> Option<Fact> {
     let ([key_bytes], [message]) = (row.required(), row.nullable());
     let key = str::from_utf8(row.data.get(..key_bytes as usize)?).ok()?;
-    Some(Record { key: key.into(), value: row.data.slice(key.len()..), message: message.map(StoredId) })
+    Some(Fact { key: key.into(), value: row.data.slice(key.len()..), message: message.map(StoredId) })
 }
 
 /// Returns the key and the row that record a consumer's delivery attempt. If `attempt` is `None`, the row is

@@ -62,8 +62,8 @@ pub(super) enum Table {
     Counters,
     /// The number of messages in each range of a queue.
     Pages,
-    /// One row for each record. Its data is the key followed by the value.
-    Records,
+    /// One row for each fact. Its data is the key followed by the value.
+    Facts,
 }
 
 impl Table {
@@ -78,7 +78,7 @@ impl Table {
         Self::Deliveries,
         Self::Counters,
         Self::Pages,
-        Self::Records,
+        Self::Facts,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -91,7 +91,7 @@ impl Table {
             Self::Deliveries => "corriere_deliveries",
             Self::Counters => "corriere_counters",
             Self::Pages => "corriere_pages",
-            Self::Records => "corriere_records",
+            Self::Facts => "corriere_records",
         }
     }
 
@@ -109,7 +109,7 @@ impl Table {
             Self::Deliveries => "message_id, attempt, low_bits, high_bits",
             Self::Counters => "last_message_id, last_row_id",
             Self::Pages => "queue_id, first_seq, priority, paged, listed, expiration",
-            Self::Records => "key_bytes, message_id, data",
+            Self::Facts => "key_bytes, message_id, data",
         }
     }
 

@@ -1,4 +1,4 @@
-//! Mailboxes, wills, and the records that persist them and retained messages.
+//! Mailboxes, wills, and the facts that persist them and retained messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use corriere_core::{
     Body, DeliveryMode, Destination, DiscardReason, Message, SessionId, SubscriptionId, Value,
 };
 use corriere_store::{
-    EnqueueReason, LifetimeStats, Recipient, Record, Recovered, RecoveredSubscription, ScanRange, StoreError,
+    EnqueueReason, Fact, LifetimeStats, Recipient, Recovered, RecoveredSubscription, ScanRange, StoreError,
     StoreOperation, StoredId,
 };
 
@@ -90,20 +90,20 @@ fn persistent_retained(name: &str, sequence: u64) -> Message {
     message
 }
 
-/// Returns the records that are in the store.
-fn records(harness: &Harness) -> Vec<Record> {
-    let mut records = BTreeMap::new();
+/// Returns the facts that are in the store.
+fn facts(harness: &Harness) -> Vec<Fact> {
+    let mut facts = BTreeMap::new();
     for operation in &harness.operations {
         match operation {
-            StoreOperation::PutRecord(record) => _ = records.insert(&record.key, record),
-            StoreOperation::DeleteRecord(key) => _ = records.remove(key),
+            StoreOperation::PutFact(fact) => _ = facts.insert(&fact.key, fact),
+            StoreOperation::DeleteFact(key) => _ = facts.remove(key),
             _ => {}
         }
     }
-    records.into_values().cloned().collect()
+    facts.into_values().cloned().collect()
 }
 
-/// Returns a broker that has recovered the subscriptions and the records of `before`.
+/// Returns a broker that has recovered the subscriptions and the facts of `before`.
 fn restart(before: &Harness) -> Harness {
     let (mut subscriptions, mut removed, mut last_id) = (BTreeMap::new(), BTreeSet::new(), StoredId(0));
     for operation in &before.operations {
@@ -139,7 +139,7 @@ fn restart(before: &Harness) -> Harness {
         subscription.messages.retain(|message| !removed.contains(&message.stored));
     }
     let subscriptions = subscriptions.into_values().collect();
-    let recovered = Recovered { subscriptions, last_id, records: records(before), ..Recovered::default() };
+    let recovered = Recovered { subscriptions, last_id, facts: facts(before), ..Recovered::default() };
     let machine = Machine::recovered(BrokerConfig::default(), recovered, true, before.now);
     let mut after = Harness::from_machine(machine);
     after.now = before.now;
@@ -227,7 +227,7 @@ fn expired_or_replaced_mailbox_leaves_nothing_in_the_store() {
     assert_eq!(harness.machine.durable_subscriptions().len(), 1);
     harness.advance(Duration::from_millis(1));
     assert!(harness.machine.durable_subscriptions().is_empty());
-    assert!(records(&harness).is_empty());
+    assert!(facts(&harness).is_empty());
 
     let sender = harness.connect();
     let stored = harness.operations.len();
@@ -316,7 +316,7 @@ fn will_waits_for_its_delay_and_is_cancelled_by_resuming_or_leaving() {
     disconnect(&mut harness, mailbox.connection);
     harness.advance(MINUTE);
     assert_eq!(sequences(&harness.received(watcher)), [4]);
-    assert!(records(&harness).is_empty());
+    assert!(facts(&harness).is_empty());
 }
 
 #[test]
@@ -426,7 +426,7 @@ fn latest_retained_messages_survive_a_restart_and_are_confirmed_once_stored() {
     let mut empty = retained("state.b", 5);
     empty.clear_body();
     harness.send(sender, empty);
-    assert_eq!(records(&harness).len(), 2);
+    assert_eq!(facts(&harness).len(), 2);
 
     let mut after = restart(&harness);
     let (mailbox, _) = open(&mut after, "device", durable());
@@ -456,7 +456,7 @@ fn full_budget_rejects_a_users_new_retained_messages_and_drops_none() {
     publish(&mut harness, "ada", "c", 5).unwrap();
     harness.advance(2 * MINUTE);
     publish(&mut harness, "eve", "b", 6).unwrap();
-    assert_eq!(records(&harness).len(), 3);
+    assert_eq!(facts(&harness).len(), 3);
 
     let (mailbox, _) = open(&mut harness, "device", durable());
     bind(&mut harness, mailbox, filter(">"));
@@ -632,7 +632,7 @@ fn retained_copy_never_follows_the_message_that_replaces_it() {
 }
 
 #[test]
-fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_record() {
+fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_fact() {
     let mut harness = Harness::new();
     harness.checks_counters = false;
     let (_, mailbox) = retain_states(&mut harness, 520);
@@ -644,7 +644,7 @@ fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_record() {
     harness.store_paused = false;
     assert!(!receive_all(&mut harness, mailbox).contains(&520));
     // Only the lifetime of the mailbox is left beside the retained messages.
-    assert_eq!(records(&harness).len(), 521);
+    assert_eq!(facts(&harness).len(), 521);
 
     harness.store_paused = true;
     harness.submit(mailbox.connection, bind_command(filter("state.001")));
@@ -655,11 +655,11 @@ fn replay_that_ends_during_its_write_does_not_continue_and_leaves_no_record() {
     harness.store_paused = false;
     receive_all(&mut harness, mailbox);
     assert!(harness.machine.durable_subscriptions().is_empty());
-    assert_eq!((records(&harness).len(), harness.machine.memory_used()), (520, 0));
+    assert_eq!((facts(&harness).len(), harness.machine.memory_used()), (520, 0));
 }
 
 #[test]
-fn filter_without_retained_messages_needs_only_its_own_record() {
+fn filter_without_retained_messages_needs_only_its_own_fact() {
     let mut harness = Harness::new();
     let (_, mailbox) = retain_states(&mut harness, 1);
     let before = harness.operations.len();
@@ -756,14 +756,14 @@ fn full_store_delays_wills_and_refuses_only_large_ones() {
 }
 
 #[test]
-fn records_of_small_wills_stay_within_a_share_of_the_store_and_block_no_send() {
+fn facts_of_small_wills_stay_within_a_share_of_the_store_and_block_no_send() {
     let mut harness = Harness::new();
     harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
     for n in 1..=3 {
         let will = Some(Arc::new(with_body(message(&topic("wills"), n), 2_000)));
         open(&mut harness, &format!("device-{n}"), OpenMailbox { will, ..durable() });
     }
-    assert_eq!(records(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 1);
+    assert_eq!(facts(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 1);
     let sender = harness.connect();
     let request = harness.send(sender, with_body(persistent_retained("a", 4), 15_000));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
@@ -826,7 +826,7 @@ fn retained_message_can_be_cleared_while_the_store_is_full() {
     harness.step(Input::StoreFull { reason: "no space".into() });
     let request = harness.send(sender, with_body(persistent_retained("a", 2), 0));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
-    assert!(records(&harness).is_empty());
+    assert!(facts(&harness).is_empty());
 }
 
 #[test]

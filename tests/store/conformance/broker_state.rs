@@ -1,4 +1,4 @@
-//! The state that a broker keeps in records and internal queues. A store does not interpret them,
+//! The state that a broker keeps in facts and internal queues. A store does not interpret them,
 //! but their encoding is part of the format too.
 //!
 //! The `broker` fixtures hold this state. If a released one does, keep [`assert_state`] true for it. Both functions

@@ -161,7 +161,7 @@ pub(crate) fn assert_contents(store: &Store) {
         (second.selector.as_deref(), second.offline_since),
         (Some("region = 'eu'"), Some(Timestamp(9)))
     );
-    assert_eq!(recovered.records, ROUNDS.map(|base| record(&format!("kept {base}"), base, Some(base + 53))));
+    assert_eq!(recovered.facts, ROUNDS.map(|base| fact(&format!("kept {base}"), base, Some(base + 53))));
     assert_eq!(recovered.producers.len(), 5);
 
     assert_eq!(Vec::from_iter(recovered.prepared.iter().map(|it| it.xid.clone())), [xid(4), xid(104)]);

@@ -15,7 +15,7 @@ use crate::conformance::operations::*;
 type Scenario = fn(&Backend);
 
 pub(crate) const SCENARIOS: [(&str, Scenario); 11] = [
-    ("records", last_record_of_each_key_survives_a_crash_with_only_its_own_message),
+    ("facts", last_fact_of_each_key_survives_a_crash_with_only_its_own_message),
     ("backlog", backlog_keeps_its_order_and_statistics_after_a_crash),
     ("large", large_message_is_loaded_unchanged),
     ("transactions", only_prepared_transactions_survive_a_crash),
@@ -173,21 +173,18 @@ fn closed_store_rejects_requests(backend: &Backend) {
     assert_eq!(backend.open().ids(orders()), [1]);
 }
 
-fn last_record_of_each_key_survives_a_crash_with_only_its_own_message(backend: &Backend) {
+fn last_fact_of_each_key_survives_a_crash_with_only_its_own_message(backend: &Backend) {
     let store = backend.open();
     store.write([put("d", 1, None), send(1), put("a", 1, Some(1)), send(2), put("b", 1, Some(2))]);
     store.write([send(3), put("a", 2, Some(3)), put("c", 1, None), delete("c"), delete("missing")]);
 
     let store = backend.recover(store);
-    assert_eq!(
-        store.recovered().records,
-        [record("a", 2, Some(3)), record("b", 1, Some(2)), record("d", 1, None)]
-    );
+    assert_eq!(store.recovered().facts, [fact("a", 2, Some(3)), fact("b", 1, Some(2)), fact("d", 1, None)]);
     assert_eq!(store.ids(orders()), [2, 3]);
     store.write([send(4), put("a", 3, Some(4)), delete("b"), put("d", 2, None), delete("d")]);
 
     let store = backend.recover(backend.recover(store));
-    assert_eq!(store.recovered().records, [record("a", 3, Some(4))]);
+    assert_eq!(store.recovered().facts, [fact("a", 3, Some(4))]);
     assert_eq!(store.ids(orders()), [4]);
     assert_eq!(store.load([4]), [Ok(message(4))]);
 }

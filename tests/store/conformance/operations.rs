@@ -6,7 +6,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_store::{
-    Addressee, EnqueueReason, Record, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    Addressee, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     SubscriptionName,
 };
 
@@ -128,13 +128,13 @@ pub(crate) fn within(number: u64, mut operation: StoreOperation) -> StoreOperati
 }
 
 pub(crate) fn put(key: &str, value: u64, message: Option<u64>) -> StoreOperation {
-    StoreOperation::PutRecord(record(key, value, message))
+    StoreOperation::PutFact(fact(key, value, message))
 }
 
-pub(crate) fn record(key: &str, value: u64, message: Option<u64>) -> Record {
-    Record { message: message.map(StoredId), ..Record::new(key, value.to_string()) }
+pub(crate) fn fact(key: &str, value: u64, message: Option<u64>) -> Fact {
+    Fact { message: message.map(StoredId), ..Fact::new(key, value.to_string()) }
 }
 
 pub(crate) fn delete(key: &str) -> StoreOperation {
-    StoreOperation::DeleteRecord(key.into())
+    StoreOperation::DeleteFact(key.into())
 }

@@ -363,7 +363,7 @@ impl StoreModel {
             prepared: prepared.collect(),
             producers: producers.collect(),
             last_id: self.last_id,
-            records: Vec::new(),
+            facts: Vec::new(),
         }
     }
 

@@ -10,7 +10,7 @@ use super::error::unreadable;
 use super::{CheckpointError, CheckpointPosition, values};
 use crate::format::CHECKPOINT_VERSION;
 use crate::format::lsn::Lsn;
-use crate::format::record::{put_keyed_value, read_keyed_value};
+use crate::format::record::{put_fact_value, read_fact_value};
 use crate::index::{
     Changes, Counters, Operation, Producer, Snapshot, TransactionChange, TransactionSnapshot,
 };
@@ -21,7 +21,7 @@ const PAGES: TableDefinition<'_, (u32, u64), &[u8]> = TableDefinition::new("page
 const QUEUES: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("queues");
 pub(super) const SUBSCRIPTIONS: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("subscriptions");
 const PRODUCERS: TableDefinition<'_, &str, (u64, &[u8])> = TableDefinition::new("producers");
-const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
+const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
 const TRANSACTIONS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("transactions");
 const OPERATIONS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("operations");
 
@@ -108,15 +108,15 @@ fn write_changes(transaction: &WriteTransaction, changes: &Changes) -> Result<()
             None => drop(producers.remove(&**name)?),
         }
     }
-    if !changes.records.is_empty() {
-        let mut records = transaction.open_table(RECORDS)?;
-        for (key, record) in &changes.records {
-            match record {
-                Some(record) => {
-                    put_keyed_value(&mut bytes, record);
-                    records.insert(&**key, &*bytes)?;
+    if !changes.facts.is_empty() {
+        let mut facts = transaction.open_table(FACTS)?;
+        for (key, fact) in &changes.facts {
+            match fact {
+                Some(fact) => {
+                    put_fact_value(&mut bytes, fact);
+                    facts.insert(&**key, &*bytes)?;
                 }
-                None => drop(records.remove(&**key)?),
+                None => drop(facts.remove(&**key)?),
             }
             bytes.clear();
         }
@@ -213,8 +213,8 @@ pub(super) fn read(transaction: &ReadTransaction) -> Result<(Snapshot, Checkpoin
         snapshot.producers.push((name.into(), Producer { sequences, last_used }));
         Ok(())
     })?;
-    for_each_row(transaction, RECORDS, |key: &str, bytes| {
-        snapshot.records.push(read_keyed_value(key.into(), bytes)?);
+    for_each_row(transaction, FACTS, |key: &str, bytes| {
+        snapshot.facts.push(read_fact_value(key.into(), bytes)?);
         Ok(())
     })?;
     for_each_row(transaction, TRANSACTIONS, |number, bytes| {

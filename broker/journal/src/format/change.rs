@@ -6,8 +6,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Timestamp};
 use corriere_store::{
-    Addressee, DeliveryState, EnqueueReason, Record, RemoveReason, StoreTransaction, StoredId,
-    SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 
 use super::lsn::Lsn;
@@ -53,8 +52,8 @@ pub(crate) enum Change {
         stored: StoredId,
         state: DeliveryState,
     },
-    PutRecord(Record),
-    DeleteRecord(Arc<str>),
+    PutFact(Fact),
+    DeleteFact(Arc<str>),
     Prepare(Xid),
     Commit(StoreTransaction),
     Rollback(StoreTransaction),

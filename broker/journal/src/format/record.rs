@@ -14,8 +14,8 @@ use corriere_store::codec::message::{
 };
 use corriere_store::producers::{qualify, send_id, sender};
 use corriere_store::{
-    Addressee, DeliveryState, EnqueueReason, Record, RemoveReason, StoreOperation, StoreTransaction,
-    StoredId, group_key, readdress,
+    Addressee, DeliveryState, EnqueueReason, Fact, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    group_key, readdress,
 };
 
 use super::change::{AppendMeta, Change, LargeFile};
@@ -44,8 +44,8 @@ const REMOVE_SUBSCRIPTION: u8 = 9;
 const SUBSCRIPTION_OFFLINE: u8 = 10;
 const REMOVE_QUEUE: u8 = 11;
 const INDEX_PAGE: u8 = 12;
-const PUT_RECORD: u8 = 13;
-const DELETE_RECORD: u8 = 14;
+const PUT_FACT: u8 = 13;
+const DELETE_FACT: u8 = 14;
 /// Record kinds at or above this value are optional: a reader skips them if it does not recognize them.
 /// Adding a record kind below this value requires a new store format.
 const FIRST_OPTIONAL: u8 = 128;
@@ -140,14 +140,14 @@ pub(crate) fn put_record(
             put_state(out, state);
             (DELIVERY_STATE, Change::DeliveryState { stored: *stored, state: *state })
         }
-        StoreOperation::PutRecord(record) => {
-            put_text(out, &record.key)?;
-            put_keyed_value(out, record);
-            (PUT_RECORD, Change::PutRecord(record.clone()))
+        StoreOperation::PutFact(fact) => {
+            put_text(out, &fact.key)?;
+            put_fact_value(out, fact);
+            (PUT_FACT, Change::PutFact(fact.clone()))
         }
-        StoreOperation::DeleteRecord(key) => {
+        StoreOperation::DeleteFact(key) => {
             put_text(out, key)?;
-            (DELETE_RECORD, Change::DeleteRecord(Arc::clone(key)))
+            (DELETE_FACT, Change::DeleteFact(Arc::clone(key)))
         }
         StoreOperation::Prepare(xid) => {
             put_xid(out, xid)?;
@@ -262,11 +262,11 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
         DELIVERY_STATE => {
             Change::DeliveryState { stored: StoredId(fields.u64()?), state: read_state(fields)? }
         }
-        PUT_RECORD => {
+        PUT_FACT => {
             let key = fields.shared_text()?;
-            return read_keyed_value(key, fields.rest()).map(Change::PutRecord);
+            return read_fact_value(key, fields.rest()).map(Change::PutFact);
         }
-        DELETE_RECORD => Change::DeleteRecord(fields.shared_text()?),
+        DELETE_FACT => Change::DeleteFact(fields.shared_text()?),
         PREPARE => Change::Prepare(read_xid(fields)?),
         COMMIT => Change::Commit(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
         ROLLBACK => Change::Rollback(read_transaction(fields)?.ok_or(NO_TRANSACTION)?),
@@ -299,19 +299,19 @@ pub(crate) fn known_kinds() -> Vec<u8> {
     (0..=u8::MAX).filter(is_known).collect()
 }
 
-/// Encodes a keyed record without its key, for the journal and for the checkpoint. Nothing may follow it.
-pub(crate) fn put_keyed_value(out: &mut Vec<u8>, record: &Record) {
-    out.push(record.message.is_some().into());
-    if let Some(stored) = record.message {
+/// Encodes a fact without its key, for the journal and for the checkpoint. Nothing may follow it.
+pub(crate) fn put_fact_value(out: &mut Vec<u8>, fact: &Fact) {
+    out.push(fact.message.is_some().into());
+    if let Some(stored) = fact.message {
         put_u64(out, stored.0);
     }
-    out.extend_from_slice(&record.value);
+    out.extend_from_slice(&fact.value);
 }
 
-pub(crate) fn read_keyed_value(key: Arc<str>, bytes: &[u8]) -> Result<Record, DecodeError> {
+pub(crate) fn read_fact_value(key: Arc<str>, bytes: &[u8]) -> Result<Fact, DecodeError> {
     let mut fields = FieldReader::new(bytes);
     let message = fields.option(FieldReader::u64)?.map(StoredId);
-    Ok(Record { key, value: Bytes::copy_from_slice(fields.rest()), message })
+    Ok(Fact { key, value: Bytes::copy_from_slice(fields.rest()), message })
 }
 
 /// Encodes a delivery state into `out`. Used for both journal records and checkpoint rows.
@@ -424,7 +424,7 @@ fn checksum(record: &[u8]) -> u32 {
 
 fn is_header(header: &[u8; HEADER_BYTES]) -> bool {
     header[..2] == MAGIC
-        && matches!(header[2], APPEND..=DELETE_RECORD | FIRST_OPTIONAL..)
+        && matches!(header[2], APPEND..=DELETE_FACT | FIRST_OPTIONAL..)
         && header[FLAGS_OFFSET] <= FLAG_RELOCATED
 }
 

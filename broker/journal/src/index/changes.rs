@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use corriere_store::{Record, StoreTransaction, StoredId};
+use corriere_store::{Fact, StoreTransaction, StoredId};
 
 use super::{
-    Counters, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Records, Reference, SizeEstimate,
+    Counters, Facts, Index, Operation, Owner, Page, PageKey, Producer, QueueState, Reference, SizeEstimate,
     Transaction, size_estimate,
 };
 use crate::format::lsn::Lsn;
@@ -22,7 +22,7 @@ pub(crate) struct Changes {
     /// Numeric ids of the queues and durable subscriptions that were removed.
     pub(crate) removed_queues: Vec<u32>,
     pub(crate) producers: Vec<(Arc<str>, Option<Producer>)>,
-    pub(crate) records: Vec<(Arc<str>, Option<Record>)>,
+    pub(crate) facts: Vec<(Arc<str>, Option<Fact>)>,
     /// Changes to transaction state, in the order in which they must be written to the checkpoint.
     pub(crate) transactions: Vec<TransactionChange>,
     /// The base LSNs of the segments that have no live records. Such a segment can be reclaimed once a
@@ -62,7 +62,7 @@ pub(crate) struct Snapshot {
     pub(crate) pages: Vec<(PageKey, Page)>,
     pub(crate) queues: Vec<(u32, Owner, QueueState)>,
     pub(crate) producers: Vec<(Arc<str>, Producer)>,
-    pub(crate) records: Vec<Record>,
+    pub(crate) facts: Vec<Fact>,
     pub(crate) transactions: Vec<TransactionSnapshot>,
 }
 
@@ -78,11 +78,8 @@ pub(crate) struct TransactionSnapshot {
 impl Index {
     /// Rebuilds the index from a checkpoint and the base LSNs of the existing segments.
     pub(crate) fn restore(mut snapshot: Snapshot, segments: impl IntoIterator<Item = Lsn>) -> Self {
-        let mut index = Self {
-            counters: snapshot.counters,
-            records: Records::restore(snapshot.records),
-            ..Self::default()
-        };
+        let mut index =
+            Self { counters: snapshot.counters, facts: Facts::restore(snapshot.facts), ..Self::default() };
         for base in segments {
             index.add_segment(base);
         }
@@ -139,7 +136,7 @@ impl Index {
             counters: self.counters,
             references: Vec::with_capacity(self.changed.len()),
             producers: self.producers.take_changes(),
-            records: self.records.take_changes(),
+            facts: self.facts.take_changes(),
             transactions: std::mem::take(&mut self.ended_transactions),
             dead_segments: self.dead_segments(),
             dead_large: std::mem::take(&mut self.dead_large),
@@ -188,7 +185,7 @@ impl Changes {
             && self.queues.is_empty()
             && self.removed_queues.is_empty()
             && self.producers.is_empty()
-            && self.records.is_empty()
+            && self.facts.is_empty()
             && self.transactions.is_empty()
     }
 }

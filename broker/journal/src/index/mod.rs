@@ -5,11 +5,11 @@
 //! record, so the record's segment and payload file are kept until the last reference is released.
 
 mod changes;
+mod facts;
 mod owner;
 mod pages;
 mod producers;
 pub(super) mod reader;
-mod records;
 mod relocation;
 mod salvage;
 mod scrubbing;
@@ -37,10 +37,10 @@ use corriere_store::{
     RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 
+use self::facts::Facts;
 use self::owner::Queue;
 use self::pages::Pages;
 use self::producers::Producers;
-use self::records::Records;
 use super::attempts::InFlight;
 use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
@@ -63,7 +63,7 @@ pub(crate) struct Index {
     /// Messages sent by open or prepared transactions.
     uncommitted: BTreeMap<StoredId, Reference>,
     producers: Producers,
-    records: Records,
+    facts: Facts,
     pages: Pages,
     /// Paged messages that were in flight during a crash, and whose flag did not fit in the checkpoint.
     /// [`Index::scan`] reports them as possibly delivered.
@@ -174,7 +174,7 @@ impl Index {
         SizeEstimate {
             others: self.size.others
                 + self.producers.size()
-                + self.records.size()
+                + self.facts.size()
                 + size_estimate::of_page_ins(self.pages.messages),
             ..self.size
         }
@@ -206,11 +206,11 @@ impl Index {
                 self.add_operation(transaction, Operation::Remove { stored, reason });
             }
             Change::DeliveryState { stored, state } => self.set_state(stored, state),
-            Change::PutRecord(record) => {
-                self.delete_keyed(&record.key);
-                self.records.insert(record);
+            Change::PutFact(fact) => {
+                self.delete_fact(&fact.key);
+                self.facts.insert(fact);
             }
-            Change::DeleteRecord(key) => self.delete_keyed(&key),
+            Change::DeleteFact(key) => self.delete_fact(&key),
             Change::Prepare(xid) => {
                 self.counters.prepared += 1;
                 let order = self.counters.prepared;
@@ -293,7 +293,7 @@ impl Index {
         size += SizeEstimate {
             references: bytes,
             unwritten: bytes,
-            others: self.producers.size() + self.records.size(),
+            others: self.producers.size() + self.facts.size(),
         };
         Some(size)
     }
@@ -345,7 +345,7 @@ impl Index {
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = Recovered {
             prepared: self.prepared(),
-            records: self.records.to_vec(),
+            facts: self.facts.to_vec(),
             producers: self.producers.in_order().collect(),
             last_id: self.counters.last_id,
             ..Recovered::default()
@@ -481,9 +481,9 @@ impl Index {
         }
     }
 
-    /// Deletes a keyed record together with its message.
-    fn delete_keyed(&mut self, key: &str) {
-        if let Some(stored) = self.records.remove(key) {
+    /// Deletes a fact together with its message.
+    fn delete_fact(&mut self, key: &str) {
+        if let Some(stored) = self.facts.remove(key) {
             self.remove(stored, RemoveReason::Discarded);
         }
     }

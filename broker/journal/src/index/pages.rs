@@ -17,7 +17,7 @@ use std::sync::Arc;
 use corriere_core::Timestamp;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
-use corriere_store::{DeliveryState, PageSummary, Record, StoreError, StoredId};
+use corriere_store::{DeliveryState, Fact, PageSummary, StoreError, StoredId};
 
 use super::reader::read_page;
 use super::{Index, Operation, Reference, size_estimate};
@@ -297,8 +297,8 @@ impl Index {
                 self.size.unwritten += size_estimate::PAGE_IN_BYTES / 2;
                 self.try_page_in(*stored)
             }
-            Change::PutRecord(Record { key, .. }) | Change::DeleteRecord(key) => {
-                self.records.message_of(key).map_or(Ok(()), |stored| self.try_page_in(stored))
+            Change::PutFact(Fact { key, .. }) | Change::DeleteFact(key) => {
+                self.facts.message_of(key).map_or(Ok(()), |stored| self.try_page_in(stored))
             }
             Change::Relocate(copy) => copy.ids().try_for_each(|stored| self.try_page_in(stored)),
             Change::Commit(id) => {

@@ -2,7 +2,7 @@
 
 use corriere_core::Destination;
 use corriere_store::producers::Sequences;
-use corriere_store::{Record, StoreTransaction, SubscriptionName};
+use corriere_store::{Fact, StoreTransaction, SubscriptionName};
 
 use super::{Operation, Reference};
 use crate::format::change::{AppendMeta, Change};
@@ -14,7 +14,7 @@ pub(crate) struct SizeEstimate {
     pub(crate) references: u64,
     /// The part of `references` that has not been written to a checkpoint yet.
     pub(crate) unwritten: u64,
-    /// Size of the checkpoint's other rows, which describe queues, keyed records, producers and transactions.
+    /// Size of the checkpoint's other rows, which describe queues, facts, producers and transactions.
     pub(crate) others: u64,
 }
 
@@ -57,8 +57,8 @@ pub(super) fn of_queue(destination: &Destination) -> u64 {
     ROW_OVERHEAD_BYTES + 4 + 32 + 8 + destination.name().len() as u64
 }
 
-pub(super) fn of_record(record: &Record) -> u64 {
-    ROW_OVERHEAD_BYTES + 9 + (record.key.len() + record.value.len()) as u64
+pub(super) fn of_fact(fact: &Fact) -> u64 {
+    ROW_OVERHEAD_BYTES + 9 + (fact.key.len() + fact.value.len()) as u64
 }
 
 pub(super) fn of_producer(name: &str, runs: usize) -> u64 {
@@ -100,13 +100,13 @@ pub(crate) fn max_change_size(change: &Change) -> SizeEstimate {
         Change::Remove { transaction: Some(_), .. } => {
             SizeEstimate { others: ROW_OVERHEAD_BYTES + 16 + 10, ..SizeEstimate::default() }
         }
-        Change::PutRecord(record) => SizeEstimate { others: of_record(record), ..SizeEstimate::default() },
+        Change::PutFact(fact) => SizeEstimate { others: of_fact(fact), ..SizeEstimate::default() },
         Change::DeliveryState { .. } => {
             SizeEstimate { references: PAGE_IN_BYTES, unwritten: PAGE_IN_BYTES, others: 0 }
         }
         Change::Remove { transaction: None, .. }
         | Change::Prepare(_)
-        | Change::DeleteRecord(_)
+        | Change::DeleteFact(_)
         | Change::Unknown
         | Change::RemoveQueue(_)
         | Change::SubscriptionOffline { .. }

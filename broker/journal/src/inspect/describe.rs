@@ -2,7 +2,7 @@
 
 use corriere_core::Message;
 use corriere_core::message::{Body, DeliveryMode, Value};
-use corriere_store::{Hold, Record, StoreTransaction, StoredId};
+use corriere_store::{Fact, Hold, StoreTransaction, StoredId};
 use serde_json::{Map, Value as Json, json};
 
 use crate::index::{Owner, Reference, Snapshot};
@@ -68,8 +68,8 @@ pub(super) fn reference_json(
     line
 }
 
-pub(super) fn record_json(record: &Record) -> Json {
-    json!({ "record": &*record.key, "value": hexadecimal(&record.value), "message": record.message.map(|it| it.0) })
+pub(super) fn fact_json(fact: &Fact) -> Json {
+    json!({ "fact": &*fact.key, "value": hexadecimal(&fact.value), "message": fact.message.map(|it| it.0) })
 }
 
 /// Adds a message's headers, properties and body to the JSON object `line`.

@@ -25,7 +25,7 @@ pub struct DumpReport {
 }
 
 /// Writes each live message to `out` as one line of JSON. Messages in queues come first, followed by messages
-/// in durable subscriptions and then in prepared transactions. The keyed records come last.
+/// in durable subscriptions and then in prepared transactions. The facts come last.
 ///
 /// # Errors
 /// Fails if the directory cannot be opened or recovered, or if writing to `out` fails.
@@ -71,8 +71,8 @@ pub fn dump(
             }
         }
     }
-    for record in &snapshot.records {
-        writeln!(out, "{}", describe::record_json(record)).map_err(InspectError::Output)?;
+    for fact in &snapshot.facts {
+        writeln!(out, "{}", describe::fact_json(fact)).map_err(InspectError::Output)?;
     }
     Ok(report)
 }

@@ -105,8 +105,8 @@ impl SegmentReport<'_> {
         if subscriptions > 0 {
             writeln!(out, "         {subscriptions} durable subscriptions")?;
         }
-        if !self.snapshot.records.is_empty() {
-            writeln!(out, "         {} keyed records", self.snapshot.records.len())?;
+        if !self.snapshot.facts.is_empty() {
+            writeln!(out, "         {} facts", self.snapshot.facts.len())?;
         }
         let spares = segments.spares() as u64;
         writeln!(out, "         {}", format_count(spares, "spare", spares * segments.max_file_length()))?;

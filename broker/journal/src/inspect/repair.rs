@@ -42,7 +42,7 @@ pub struct RepairReport {
 }
 
 /// Copies all readable live messages to a new store in `dest`, which must be empty or not exist. Preserves
-/// message order, delivery state, statistics, keyed records and prepared transactions. A corrupt record is skipped, and
+/// message order, delivery state, statistics, facts and prepared transactions. A corrupt record is skipped, and
 /// copying continues with the next intact record.
 ///
 /// If the checkpoint or an index page is unreadable, messages that were already consumed may reappear.
@@ -94,7 +94,7 @@ impl Salvage {
                     description: format!(
                         "cannot open the checkpoint: {error}; rebuilding from the journal, so \
                          consumed messages may reappear, and delivery counts and queue statistics \
-                         are recomputed; keyed records, such as the filters of MQTT sessions, may be outdated or \
+                         are recomputed; facts, such as the filters of MQTT sessions, may be outdated or \
                          missing"
                     ),
                 });
@@ -250,15 +250,15 @@ fn expand_pages(
     Ok(index.take_changes())
 }
 
-/// Drops the retained messages whose keyed records are lost. A broker could neither find nor remove them.
+/// Drops the retained messages whose facts are lost. A broker could neither find nor remove them.
 fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: &mut RepairReport) {
     let is_retained = |owner: &Owner| matches!(owner, Owner::Queue(queue) if queue.name() == RETAINED_QUEUE);
     let Some(&(queue, ..)) = snapshot.queues.iter().find(|(_, owner, _)| is_retained(owner)) else { return };
-    let owned: HashSet<_> = snapshot.records.iter().filter_map(|record| record.message).collect();
+    let owned: HashSet<_> = snapshot.facts.iter().filter_map(|fact| fact.message).collect();
     let unowned = snapshot.references.extract_if(.., |(id, it)| it.queue == queue && !owned.contains(&*id));
     for (stored, reference) in unowned {
         let (file, offset) = view.location(reference.lsn);
-        let description = format!("retained message {} is lost: no keyed record refers to it", stored.0);
+        let description = format!("retained message {} is lost: no fact refers to it", stored.0);
         report.lost.push(Finding { file, offset, description });
     }
 }
@@ -387,7 +387,7 @@ impl Target {
             references.into_iter().filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
         snapshot.references = references.collect();
         let copied: HashSet<_> = snapshot.references.iter().map(|(stored, _)| *stored).collect();
-        snapshot.records.retain(|record| record.message.is_none_or(|stored| copied.contains(&stored)));
+        snapshot.facts.retain(|fact| fact.message.is_none_or(|stored| copied.contains(&stored)));
         for transaction in &mut snapshot.transactions {
             transaction.operations.retain_mut(|operation| match operation {
                 Operation::Send { reference, .. } => {
@@ -538,7 +538,7 @@ fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
             .map(|(stored, reference)| (stored, Some(reference)))
             .collect(),
         queues: snapshot.queues,
-        records: snapshot.records.into_iter().map(|it| (Arc::clone(&it.key), Some(it))).collect(),
+        facts: snapshot.facts.into_iter().map(|it| (Arc::clone(&it.key), Some(it))).collect(),
         producers: snapshot.producers.into_iter().map(|(name, producer)| (name, Some(producer))).collect(),
         transactions: snapshot.transactions.into_iter().map(opened).collect(),
         ..Changes::default()

@@ -130,7 +130,7 @@ pub(super) fn open(
         other => journal_error()(std::io::Error::other(other)),
     })?;
     let mut recovered = index.recovered();
-    recovered.records.retain(|it| !it.is_replica_state());
+    recovered.facts.retain(|it| !it.is_replica_state());
 
     // The previous process's directory entries may not be durable yet. `Writer::resume` syncs the data.
     files.sync_directory(&journal).map_err(journal_error())?;

@@ -637,8 +637,8 @@ fn invalidated_transaction(operation: &StoreOperation) -> Option<StoreTransactio
         | StoreOperation::CreateSubscription { .. }
         | StoreOperation::RemoveSubscription(_)
         | StoreOperation::RemoveQueue(_)
-        | StoreOperation::PutRecord(_)
-        | StoreOperation::DeleteRecord(_)
+        | StoreOperation::PutFact(_)
+        | StoreOperation::DeleteFact(_)
         | StoreOperation::SubscriptionOffline { .. } => None,
     }
 }

@@ -9,7 +9,7 @@ use corriere_core::message::{
     Body, BytesBody, DeliveryMode, MapBody, ObjectBody, Priority, StreamBody, Value,
 };
 use corriere_core::{ConnectionId, Destination, DestinationKind, Message, MessageId, Timestamp};
-use corriere_store::{DeliveryState, Hold, Record, RemoveReason, SubscriptionName, readdress};
+use corriere_store::{DeliveryState, Fact, Hold, RemoveReason, SubscriptionName, readdress};
 use proptest::option;
 use proptest::prelude::*;
 
@@ -179,8 +179,8 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
         1 => destination().prop_map(StoreOperation::RemoveQueue),
         1 => subscription().prop_map(StoreOperation::RemoveSubscription),
         1 => (".{0,9}", ".{0,9}", option::of(stored()))
-            .prop_map(|(key, value, message)| StoreOperation::PutRecord(Record { message, ..Record::new(key, value) })),
-        1 => ".{0,9}".prop_map(|key| StoreOperation::DeleteRecord(key.into())),
+            .prop_map(|(key, value, message)| StoreOperation::PutFact(Fact { message, ..Fact::new(key, value) })),
+        1 => ".{0,9}".prop_map(|key| StoreOperation::DeleteFact(key.into())),
         1 => xid().prop_map(StoreOperation::Prepare),
         1 => transaction().prop_map(StoreOperation::Commit),
         1 => transaction().prop_map(StoreOperation::Rollback),
@@ -206,8 +206,8 @@ fn expected(operation: &StoreOperation, found: &Change) -> Change {
         StoreOperation::SubscriptionOffline { subscription, since } => {
             Change::SubscriptionOffline { subscription, since }
         }
-        StoreOperation::PutRecord(record) => Change::PutRecord(record),
-        StoreOperation::DeleteRecord(key) => Change::DeleteRecord(key),
+        StoreOperation::PutFact(fact) => Change::PutFact(fact),
+        StoreOperation::DeleteFact(key) => Change::DeleteFact(key),
         StoreOperation::Prepare(xid) => Change::Prepare(xid),
         StoreOperation::Commit(transaction) => Change::Commit(transaction),
         StoreOperation::Rollback(transaction) => Change::Rollback(transaction),

@@ -148,11 +148,11 @@ impl Submission {
                 Change::Remove { transaction: None, .. }
                     | Change::RemoveSubscription(_)
                     | Change::RemoveQueue(_)
-                    | Change::DeleteRecord(_)
+                    | Change::DeleteFact(_)
                     | Change::SubscriptionOffline { .. }
                     | Change::DeliveryState { .. }
                     | Change::Rollback(_)
-            ) || matches!(change, Change::PutRecord(record) if record.is_replica_state())
+            ) || matches!(change, Change::PutFact(fact) if fact.is_replica_state())
         })
     }
 

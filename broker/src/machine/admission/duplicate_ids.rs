@@ -1,7 +1,7 @@
 //! Remembers the duplicate detection ids (`_AMQ_DUPL_ID`) that applications have recently sent to each
 //! destination.
 //!
-//! The id of a stored message has a record, which is written in the batch of the message or of its transaction's commit.
+//! The id of a stored message has a fact, which is written in the batch of the message or of its transaction's commit.
 //! A prepare writes it too, with the name of its branch, so that the id is still claimed after a restart.
 
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use hashlink::LinkedHashMap;
 
 use crate::config::BrokerConfig;
 use crate::internal;
+use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::TransactionKey;
-use crate::machine::records::{Fields, RecordKey};
 
 const MAX_ID_BYTES: usize = 512;
 const IMPORT_USER: &str = "$corriere.import";
@@ -62,7 +62,7 @@ impl DuplicateKey {
     pub(crate) fn of_import(recipient: &Recipient, destination: Destination, id: Arc<str>) -> Self {
         let user = match recipient {
             Recipient::Queue(_) => IMPORT_USER.to_owned(),
-            // The quoted form is unambiguous, and has no line break that would end the user's name in a record.
+            // The quoted form is unambiguous, and has no line break that would end the user's name in a fact.
             Recipient::Subscription(it) => format!("{IMPORT_USER} {:?} {:?}", it.client_id, it.name),
         };
         Self { scope: Scope { destination, user: user.into() }, id }
@@ -72,9 +72,9 @@ impl DuplicateKey {
         Self { scope: Scope { destination, user }, id }
     }
 
-    pub(crate) fn record_key(&self) -> RecordKey {
+    pub(crate) fn fact_key(&self) -> FactKey {
         let Self { scope: Scope { destination, user }, id } = self.clone();
-        RecordKey::DuplicateId { destination, user, id }
+        FactKey::DuplicateId { destination, user, id }
     }
 }
 
@@ -91,17 +91,17 @@ pub(crate) enum Claim {
 pub(crate) enum Persistence {
     /// Nothing, because the message is not stored either.
     Never,
-    /// A record, if the claim succeeds.
+    /// A fact, if the claim succeeds.
     OnSuccess,
-    /// The record of a prepared branch, which a rollback must delete.
+    /// The fact of a prepared branch, which a rollback must delete.
     Prepared,
 }
 
-/// The contents of a record.
+/// The contents of a fact.
 #[derive(Debug)]
 pub(crate) struct RecoveredId {
     pub(crate) key: DuplicateKey,
-    /// The position among all records of duplicate ids, which decides the order of eviction.
+    /// The position among all facts of duplicate ids, which decides the order of eviction.
     pub(crate) number: u64,
     pub(crate) time: Timestamp,
     pub(crate) branch: Option<Xid>,
@@ -122,7 +122,7 @@ impl RecoveredId {
     }
 }
 
-/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time and whether it has a record.
+/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time and whether it has a fact.
 type History = LinkedHashMap<Arc<str>, (Timestamp, bool)>;
 
 #[derive(Debug, Default)]
@@ -130,7 +130,7 @@ pub(crate) struct DuplicateIds {
     accepted: LookupMap<Scope, History>,
     claims: LookupMap<DuplicateKey, (Claim, Persistence)>,
     by_transaction: LookupMap<TransactionKey, Vec<DuplicateKey>>,
-    /// The forgotten ids that still have a record. They are deleted together, because each deletion costs an fsync.
+    /// The forgotten ids that still have a fact. They are deleted together, because each deletion costs an fsync.
     forgotten: Vec<DuplicateKey>,
     last_number: u64,
 }
@@ -169,7 +169,7 @@ impl DuplicateIds {
     }
 
     /// Returns the operation that stores `key`. `branch` is the transaction that is being prepared, if any.
-    pub(crate) fn next_record(
+    pub(crate) fn next_fact(
         &mut self,
         key: &DuplicateKey,
         now: Timestamp,
@@ -178,11 +178,11 @@ impl DuplicateIds {
         self.last_number += 1;
         let add_branch =
             |fields: Fields, xid: &Xid| fields.u64(xid.format as u64).bytes(&xid.global).bytes(&xid.branch);
-        key.record_key().put(Fields::default().u64(self.last_number).u64(now.0).option(branch, add_branch))
+        key.fact_key().put(Fields::default().u64(self.last_number).u64(now.0).option(branch, add_branch))
     }
 
     /// Returns the operations that store the ids of a transaction together with its commit or prepare.
-    pub(crate) fn records_of(
+    pub(crate) fn facts_of(
         &mut self,
         transaction: &TransactionKey,
         is_prepare: bool,
@@ -192,7 +192,7 @@ impl DuplicateIds {
             TransactionId::Xa(xid) if is_prepare => Some(xid),
             _ => None,
         };
-        let mut records = Vec::new();
+        let mut facts = Vec::new();
         for key in self.by_transaction.get(transaction).cloned().unwrap_or_default() {
             if let Some((_, persistence)) = self.claims.get_mut(&key)
                 && *persistence != Persistence::Never
@@ -200,17 +200,17 @@ impl DuplicateIds {
                 if is_prepare {
                     *persistence = Persistence::Prepared;
                 }
-                records.push(self.next_record(&key, now, branch));
+                facts.push(self.next_fact(&key, now, branch));
             }
         }
-        records
+        facts
     }
 
     /// Remembers a duplicate id, keeping at most `capacity` ids per scope.
-    pub(crate) fn accept(&mut self, key: DuplicateKey, time: Timestamp, has_record: bool, capacity: usize) {
+    pub(crate) fn accept(&mut self, key: DuplicateKey, time: Timestamp, has_fact: bool, capacity: usize) {
         let history = self.accepted.entry(key.scope.clone()).or_default();
-        let had_record = matches!(history.get(&key.id), Some((_, true)));
-        history.insert(key.id, (time, has_record || had_record));
+        let had_fact = matches!(history.get(&key.id), Some((_, true)));
+        history.insert(key.id, (time, has_fact || had_fact));
         if history.len() > capacity
             && let Some((id, (_, true))) = history.pop_front()
         {
@@ -233,14 +233,14 @@ impl DuplicateIds {
         count
     }
 
-    /// Returns the operations that delete the records of the forgotten ids, if there are at least `minimum`.
+    /// Returns the operations that delete the facts of the forgotten ids, if there are at least `minimum`.
     pub(crate) fn take_deletions(&mut self, minimum: usize) -> Vec<StoreOperation> {
         if self.forgotten.len() < minimum {
             return Vec::new();
         }
         let mut keys = std::mem::take(&mut self.forgotten);
-        // The record of an id that has been sent again belongs to the new message.
+        // The fact of an id that has been sent again belongs to the new message.
         keys.retain(|key| self.accepted_at(key).is_none() && self.claim_of(key).is_none());
-        keys.iter().map(|key| key.record_key().delete()).collect()
+        keys.iter().map(|key| key.fact_key().delete()).collect()
     }
 }

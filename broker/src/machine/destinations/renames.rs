@@ -2,7 +2,7 @@
 //!
 //! A store files every message under the name of its subscription, so a subscription keeps its *stored name* for
 //! life. Clients and operators use its *public name*. A rename swaps two public names, which leaves the old name free
-//! for a new subscription. Each swap is a record. One small write therefore
+//! for a new subscription. Each swap is a fact. One small write therefore
 //! renames a subscription atomically in every kind of store.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use corriere_core::collections::LookupMap;
 use corriere_store::codec::fields::{DecodeError, FieldReader};
 use corriere_store::{StoreOperation, SubscriptionName};
 
-use crate::machine::records::{Fields, RecordKey};
+use crate::machine::facts::{FactKey, Fields};
 
 /// An exchange of two public names.
 #[derive(Debug)]
@@ -27,9 +27,9 @@ impl Swap {
         &self.names[1]
     }
 
-    pub(crate) fn to_record(&self) -> StoreOperation {
+    pub(crate) fn to_fact(&self) -> StoreOperation {
         let [from, to] = &self.names;
-        RecordKey::Rename(self.number)
+        FactKey::Rename(self.number)
             .put(Fields::default().text(&from.client_id).text(&from.name).text(&to.client_id).text(&to.name))
     }
 

@@ -9,8 +9,8 @@ use corriere_store::StoredId;
 use corriere_store::codec::fields::{DecodeError, FieldReader};
 
 use crate::machine::cache::RoutedMessage;
+use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::QueueKey;
-use crate::machine::records::{Fields, RecordKey};
 
 /// A subscription, and the id of a filter if it is a mailbox.
 type ReplayKey = (QueueKey, u64);
@@ -24,13 +24,13 @@ pub(crate) struct Replay {
     pub(crate) after: Option<Arc<str>>,
     /// The filter has received the messages with higher ids when they were published. No two replays have the same id.
     pub(crate) last_id: StoredId,
-    /// The record of a replay whose persistent copies are stored.
-    pub(crate) record: Option<RecordKey>,
+    /// The fact of a replay whose persistent copies are stored.
+    pub(crate) fact: Option<FactKey>,
 }
 
 impl Replay {
     pub(crate) fn new(filter: Destination, last_id: StoredId) -> Self {
-        Self { filter, selector: None, after: None, last_id, record: None }
+        Self { filter, selector: None, after: None, last_id, fact: None }
     }
 
     pub(crate) fn to_fields(&self) -> Fields {
@@ -40,14 +40,14 @@ impl Replay {
             .option(self.after.as_deref(), Fields::text)
     }
 
-    pub(crate) fn recovered(record: RecordKey, value: &[u8]) -> Result<Self, DecodeError> {
+    pub(crate) fn recovered(fact: FactKey, value: &[u8]) -> Result<Self, DecodeError> {
         let mut fields = FieldReader::new(value);
         Ok(Self {
             filter: Destination::topic(fields.text()?).map_err(|_| "invalid filter")?,
             last_id: StoredId(fields.u64()?),
             after: fields.option(FieldReader::shared_text)?,
             selector: None,
-            record: Some(record),
+            fact: Some(fact),
         })
     }
 }
@@ -80,10 +80,10 @@ impl Replays {
         self.waiting.remove_entry(&key)
     }
 
-    /// Ends a replay, if it exists. Returns whether it has a record.
+    /// Ends a replay, if it exists. Returns whether it has a fact.
     pub(crate) fn cancel(&mut self, key: ReplayKey) -> bool {
-        let has_record = self.waiting.remove(&key).is_some_and(|replay| replay.record.is_some());
-        self.writing.remove(&key).is_some() || has_record
+        let has_fact = self.waiting.remove(&key).is_some_and(|replay| replay.fact.is_some());
+        self.writing.remove(&key).is_some() || has_fact
     }
 
     pub(crate) fn begin_write(&mut self, key: ReplayKey, replay: &Replay) {

@@ -4,7 +4,7 @@
 //! producers. They have separate budgets.
 //!
 //! The *recent* messages that a policy retains are a cache, from which the oldest are dropped. A *flagged* message, which
-//! was published with the `RETAIN` property, never makes way for another topic's. It is stored with a record that
+//! was published with the `RETAIN` property, never makes way for another topic's. It is stored with a fact that
 //! describes it, and is then paged out and loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,7 +17,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, Timestamp, Value};
 use corriere_store::codec::fields::{DecodeError, FieldReader};
 use corriere_store::producers::sender;
-use corriere_store::{Addressee, EnqueueReason, RETAINED_QUEUE, Record, StoreOperation, StoredId};
+use corriere_store::{Addressee, EnqueueReason, Fact, RETAINED_QUEUE, StoreOperation, StoredId};
 use hashlink::LinkedHashMap;
 
 use super::replays::Replay;
@@ -25,8 +25,8 @@ use crate::machine::accounts::{Debit, OVERDRAFT_FACTOR};
 use crate::machine::budget::{COPY_COST, NAME_COST};
 use crate::machine::cache::ENTRY_BYTES;
 use crate::machine::errors::Expected;
+use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::QueueKey;
-use crate::machine::records::{Fields, RecordKey};
 use crate::status::traffic::RetainedStatus;
 
 /// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR` bytes.
@@ -79,7 +79,7 @@ struct History {
     topic: Destination,
     flagged: Option<Flagged>,
     /// The flagged messages that are being stored and have not been published, oldest first. Each has whether its
-    /// record is still in the right order with the others.
+    /// fact is still in the right order with the others.
     incoming: Vec<(RetainedIds, bool)>,
     /// The recent messages and their positions, oldest first.
     recent: VecDeque<(u64, Arc<Message>)>,
@@ -204,7 +204,7 @@ impl RetainedMessages {
         message: &Message,
         ids: RetainedIds,
     ) -> Vec<StoreOperation> {
-        let key = RecordKey::Retained(topic.clone());
+        let key = FactKey::Retained(topic.clone());
         if message.body().size() == 0 {
             return vec![key.delete()];
         }
@@ -226,10 +226,7 @@ impl RetainedMessages {
             .text(sender(message));
         vec![
             append,
-            StoreOperation::PutRecord(Record {
-                message: Some(ids.stored),
-                ..Record::new(key.to_string(), value)
-            }),
+            StoreOperation::PutFact(Fact { message: Some(ids.stored), ..Fact::new(key.to_string(), value) }),
         ]
     }
 
@@ -240,7 +237,7 @@ impl RetainedMessages {
         value: &[u8],
         stored: Option<StoredId>,
     ) -> Result<(), DecodeError> {
-        let (mut fields, stored) = (FieldReader::new(value), stored.ok_or("the record has no message")?);
+        let (mut fields, stored) = (FieldReader::new(value), stored.ok_or("the fact has no message")?);
         let flagged = Flagged {
             number: stored.0,
             ids: RetainedIds { routed: StoredId(fields.u64()?), stored },
@@ -290,7 +287,7 @@ impl RetainedMessages {
         self.history_mut(topic).flagged = Some(flagged);
     }
 
-    /// Returns the operation that deletes the message's record, unless an incoming message has replaced that already.
+    /// Returns the operation that deletes the message's fact, unless an incoming message has replaced that already.
     fn remove_flagged(&mut self, name: &str) -> Option<StoreOperation> {
         let history = self.topics.get_mut(name)?;
         let flagged = history.flagged.take()?;
@@ -305,17 +302,17 @@ impl RetainedMessages {
         }
         self.pageable_bytes -= self.pageable.remove(name).unwrap_or(0);
         self.forget_if_empty(name);
-        if is_replaced { None } else { Some(RecordKey::Retained(topic).delete()) }
+        if is_replaced { None } else { Some(FactKey::Retained(topic).delete()) }
     }
 
-    /// Removes some of the flagged messages that have expired. Returns the operations that delete their records.
+    /// Removes some of the flagged messages that have expired. Returns the operations that delete their facts.
     pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<StoreOperation> {
         let expired = self.expiring.iter().take_while(|(time, _)| *time < now).take(BATCH_TOPICS);
         let topics: Vec<_> = expired.map(|(_, topic)| Arc::clone(topic)).collect();
         topics.iter().filter_map(|topic| self.remove_flagged(topic)).collect()
     }
 
-    /// Removes the messages of a physical destination. Returns the operation that deletes its record, if it has one.
+    /// Removes the messages of a physical destination. Returns the operation that deletes its fact, if it has one.
     pub(crate) fn clear(&mut self, destination: &Destination) -> Option<StoreOperation> {
         if !destination.is_topic() {
             return None;
@@ -329,7 +326,7 @@ impl RetainedMessages {
         self.history_mut(topic).incoming.push((ids, true));
     }
 
-    /// Returns the ids of the message that is being published, if its record has been written in the right order.
+    /// Returns the ids of the message that is being published, if its fact has been written in the right order.
     pub(crate) fn written_ids(&self, topic: &str, routed: StoredId) -> Option<RetainedIds> {
         match self.topics.get(topic)?.incoming.first() {
             Some(&(ids, true)) if ids.routed == routed => Some(ids),
@@ -337,7 +334,7 @@ impl RetainedMessages {
         }
     }
 
-    /// Notes that a record is written for a message that has been published. It has overtaken any incoming messages, so
+    /// Notes that a fact is written for a message that has been published. It has overtaken any incoming messages, so
     /// they must be written again for the store to end with the one that is published last.
     pub(crate) fn note_late_write(&mut self, topic: &str) {
         self.write_count += 1;
@@ -423,7 +420,7 @@ impl RetainedMessages {
             // The store has already replaced the message.
             return None;
         }
-        // The record stays, because the next start may be able to read the message.
+        // The fact stays, because the next start may be able to read the message.
         let topic = history.topic.clone();
         self.remove_flagged(&load.topic);
         Some(topic)
@@ -536,9 +533,7 @@ impl RetainedMessages {
                 |ids: RetainedIds| ids.routed <= replay.last_id && replay.filter.includes(&history.topic);
             let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
             let needed = match flagged {
-                Some(flagged) if flagged.is_persistent && replay.record.is_some() => {
-                    flagged.size + ENTRY_BYTES
-                }
+                Some(flagged) if flagged.is_persistent && replay.fact.is_some() => flagged.size + ENTRY_BYTES,
                 _ => 0,
             };
             // An incoming message that was routed before the filter was bound can reach it only through the replay. A

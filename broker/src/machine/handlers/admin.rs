@@ -155,7 +155,7 @@ impl Machine {
         };
         let mut operations = vec![append];
         if let Some(key) = &key {
-            operations.push(self.duplicate_ids.next_record(key, self.context.wall(), None));
+            operations.push(self.duplicate_ids.next_fact(key, self.context.wall(), None));
             self.duplicate_ids.claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
         let duplicate_key = key.map(Box::new);

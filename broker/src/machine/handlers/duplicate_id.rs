@@ -15,7 +15,7 @@ use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of ids that expire, or whose records are deleted, at a time.
+/// The number of ids that expire, or whose facts are deleted, at a time.
 const BATCH_IDS: usize = 256;
 
 impl Machine {
@@ -34,12 +34,12 @@ impl Machine {
     }
 
     /// Ends the claim on `key`.
-    pub(super) fn settle_duplicate_id(&mut self, key: DuplicateKey, is_accepted: bool) {
+    pub(super) fn resolve_duplicate_id(&mut self, key: DuplicateKey, is_accepted: bool) {
         let persistence = self.duplicate_ids.release(&key);
         if is_accepted {
             self.remember_duplicate_id(key, self.context.now(), persistence != Persistence::Never);
         } else if persistence == Persistence::Prepared {
-            self.writes.push(key.record_key().delete());
+            self.writes.push(key.fact_key().delete());
         }
     }
 
@@ -53,17 +53,17 @@ impl Machine {
                 Some(branch) if self.transactions.get(&branch).is_some() => {
                     self.duplicate_ids.claim(key, Claim::Transaction(branch), Persistence::Prepared);
                 }
-                // A commit would have replaced the record, so the branch was rolled back.
-                Some(_) => self.writes.push(key.record_key().delete()),
+                // A commit would have replaced the fact, so the branch was rolled back.
+                Some(_) => self.writes.push(key.fact_key().delete()),
             }
         }
     }
 
-    pub(super) fn remember_duplicate_id(&mut self, key: DuplicateKey, time: Timestamp, has_record: bool) {
+    pub(super) fn remember_duplicate_id(&mut self, key: DuplicateKey, time: Timestamp, has_fact: bool) {
         if self.duplicate_ids.is_empty() {
             self.timers.insert(self.context.now().saturating_add(SWEEP_INTERVAL), Timer::ExpireDuplicateIds);
         }
-        self.duplicate_ids.accept(key, time, has_record, self.destinations.config().duplicate_id_cache_size);
+        self.duplicate_ids.accept(key, time, has_fact, self.destinations.config().duplicate_id_cache_size);
         for deletion in self.duplicate_ids.take_deletions(BATCH_IDS) {
             self.writes.push(deletion);
         }

@@ -21,10 +21,10 @@ use crate::machine::budget::CLOSE_COST;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::Replay;
 use crate::machine::errors::{Expected, already_exists, invalid_destination, not_found};
+use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId};
 use crate::machine::mailboxes::{self, Attachment, Filter, FilterKey, GROUP_MARKER, Mailbox, MailboxWrite};
 use crate::machine::queue::{Queue, Shedding};
-use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::{MailboxTimer, Timer};
 
@@ -73,8 +73,8 @@ impl Machine {
             MailboxWrite::State { .. } if !is_stored => {}
             MailboxWrite::State { mailbox: number, key, value } => match self.mailboxes.get_mut(number) {
                 Some(mailbox) => mailbox.set_state(key, value),
-                // The mailbox was deleted before it knew of this record.
-                None => self.writes.push(RecordKey::Mailbox(number, MailboxPart::State(key)).delete()),
+                // The mailbox was deleted before it knew of this fact.
+                None => self.writes.push(FactKey::Mailbox(number, MailboxPart::State(key)).delete()),
             },
             // This succeeds even if the store has rejected the new expiry, because consumers must be able to drain it.
             MailboxWrite::Resumed { mailbox, request } => {
@@ -140,7 +140,7 @@ impl Machine {
         if resumed.is_none() {
             return Ok(Reply::WhenStored);
         }
-        // The previous connection's writes complete before the lifetime record, so the state is then up to date.
+        // The previous connection's writes complete before the lifetime fact, so the state is then up to date.
         self.writes
             .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::Resumed { mailbox: number, request })));
         self.continue_replays(queue);
@@ -210,16 +210,15 @@ impl Machine {
                 self.advise_filter(connection, attachment.session, &filter, is_durable);
             }
         }
-        let mut replay_record = None;
+        let mut replay_fact = None;
         if replays_retained {
-            replay_record = self.begin_replay(attachment.mailbox, &filter);
+            replay_fact = self.begin_replay(attachment.mailbox, &filter);
         }
-        if is_durable && (!is_unchanged || replay_record.is_some()) {
-            self.writes.push(
-                RecordKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id)).put(filter.to_fields()),
-            );
-            if let Some(record) = replay_record {
-                self.writes.extend_last(record);
+        if is_durable && (!is_unchanged || replay_fact.is_some()) {
+            self.writes
+                .push(FactKey::Mailbox(attachment.mailbox, MailboxPart::Filter(id)).put(filter.to_fields()));
+            if let Some(fact) = replay_fact {
+                self.writes.extend_last(fact);
             }
         }
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
@@ -264,15 +263,15 @@ impl Machine {
         let number = self.attached(connection)?.0.mailbox;
         let Some(mailbox) = self.mailboxes.get_mut(number).expected() else { return Ok(()) };
         let Some(filter) = mailbox.remove_filter(key) else { return Ok(()) };
-        let has_replay_record = self.replays.cancel((mailbox.queue, filter.id));
+        let has_replay_fact = self.replays.cancel((mailbox.queue, filter.id));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shedding = mailbox.shedding();
         self.set_shedding(queue, shedding);
         self.release_filter(&filter, &topic, queue, Some(connection));
         if is_durable {
-            self.writes.push(RecordKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
-            if has_replay_record {
-                self.writes.extend_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+            self.writes.push(FactKey::Mailbox(number, MailboxPart::Filter(filter.id)).delete());
+            if has_replay_fact {
+                self.writes.extend_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         Ok(())
@@ -295,10 +294,10 @@ impl Machine {
             let ack = Ack { subscription, first: delivery, last: delivery, kind, transaction: None };
             self.acknowledge(connection, RequestId::ONE_WAY, &ack)?;
         }
-        let record = RecordKey::Mailbox(number, MailboxPart::State(key));
+        let fact = FactKey::Mailbox(number, MailboxPart::State(key));
         let operation = match &value {
-            Some(value) => record.put(value.clone()),
-            None => record.delete(),
+            Some(value) => fact.put(value.clone()),
+            None => fact.delete(),
         };
         if self.writes.mark() == mark {
             self.writes.push(operation);
@@ -345,8 +344,8 @@ impl Machine {
         }
     }
 
-    /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without records has
-    /// expired, unless it holds messages, which must not go with the records that a repair has lost.
+    /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without facts has
+    /// expired, unless it holds messages, which must not go with the facts that a repair has lost.
     pub(super) fn recover_mailbox(&mut self, name: &SubscriptionName, topic: &Destination, queue: QueueKey) {
         if let Some(number) = mailboxes::number_of(topic) {
             let mut mailbox = Mailbox::new(topic.clone(), queue, true);
@@ -375,10 +374,10 @@ impl Machine {
         if let MailboxPart::Filter(id) | MailboxPart::Replay(id) = part {
             self.mailboxes.reserve_number(id);
         }
-        let record = RecordKey::Mailbox(number, part);
+        let fact = FactKey::Mailbox(number, part);
         let Some(mailbox) = self.mailboxes.get_mut(number) else {
             // A crash has interrupted the deletion of the mailbox.
-            self.writes.push(record.delete());
+            self.writes.push(fact.delete());
             return Ok(());
         };
         match part {
@@ -395,7 +394,7 @@ impl Machine {
                 }
             }
             MailboxPart::Replay(id) => {
-                let replay = Replay::recovered(record, &value)?;
+                let replay = Replay::recovered(fact, &value)?;
                 self.cache.resume_ids_after(replay.last_id);
                 self.replays.insert((mailbox.queue, id), replay);
             }

@@ -8,10 +8,10 @@ use corriere_store::SubscriptionName;
 
 use crate::machine::advisories::{EndpointKey, Notice};
 use crate::machine::errors::Expected;
+use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey};
 use crate::machine::mailboxes::{self, Attachment, Filter};
 use crate::machine::queue::{Queue, Shedding};
-use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::{MailboxTimer, Timer};
 
@@ -54,7 +54,7 @@ impl Machine {
         }
     }
 
-    /// Deletes the filters and the records of the mailbox that has the queue `key`, which is about to be deleted.
+    /// Deletes the filters and the facts of the mailbox that has the queue `key`, which is about to be deleted.
     /// Returns `false` if the queue is not that of a mailbox.
     pub(super) fn forget_mailbox(&mut self, key: QueueKey) -> bool {
         let topic = self.destinations.queue(key).map(Queue::destination);
@@ -63,7 +63,7 @@ impl Machine {
         for filter in mailbox.filters() {
             self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
             if self.replays.cancel((key, filter.id)) {
-                self.writes.push_last(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
+                self.writes.push_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
         if let Some(due) = mailbox.expires_at() {
@@ -77,7 +77,7 @@ impl Machine {
         if mailbox.is_durable {
             // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
             for part in mailbox.parts() {
-                self.writes.push_last(RecordKey::Mailbox(number, part).delete());
+                self.writes.push_last(FactKey::Mailbox(number, part).delete());
             }
         }
         true
@@ -118,7 +118,7 @@ impl Machine {
     pub(super) fn store_lifetime(&mut self, number: u64) {
         if let Some(mailbox) = self.mailboxes.get(number).expected() {
             let lifetime = mailbox.lifetime(self.context.moment());
-            self.writes.push(RecordKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
+            self.writes.push(FactKey::Mailbox(number, MailboxPart::Lifetime).put(lifetime));
         }
     }
 

@@ -1,6 +1,6 @@
 //! The persistent settings of a queue, such as that it is paused.
 //!
-//! Each is a record. To add one, extend [`QueueSetting`], store it with `put_queue_setting`, and apply it in
+//! Each is a fact. To add one, extend [`QueueSetting`], store it with `put_queue_setting`, and apply it in
 //! `recover_queue_setting`.
 
 use corriere_core::Destination;
@@ -9,8 +9,8 @@ use corriere_store::codec::fields::DecodeError;
 
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::facts::{FactKey, QueueSetting};
 use crate::machine::ids::{QueueKey, Target};
-use crate::machine::records::{QueueSetting, RecordKey};
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -24,7 +24,7 @@ impl Machine {
         if is_paused {
             self.put_queue_setting(key, QueueSetting::Paused, "");
         } else {
-            self.writes.push(RecordKey::Queue(queue.clone(), QueueSetting::Paused).delete());
+            self.writes.push(FactKey::Queue(queue.clone(), QueueSetting::Paused).delete());
         }
         self.writes.on_complete(OnStored::Pause { queue: key, is_paused });
         Ok(())
@@ -49,7 +49,7 @@ impl Machine {
     pub(super) fn put_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: &str) {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.note_setting();
-        self.writes.push(RecordKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
+        self.writes.push(FactKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
     }
 
     pub(super) fn set_paused(&mut self, key: QueueKey, is_paused: bool) {
@@ -72,7 +72,7 @@ impl Machine {
     ) -> Result<(), DecodeError> {
         let value = str::from_utf8(value).map_err(|_| "the value is not UTF-8")?;
         if setting == QueueSetting::Virtual && self.destinations.config().virtual_topic(name).is_none() {
-            // The record stays, in case the topic is configured again.
+            // The fact stays, in case the topic is configured again.
             return Ok(());
         }
         let Some(Target::Queue(key)) = self.destinations.find_or_create(name) else {
@@ -94,7 +94,7 @@ impl Machine {
             && queue.has_settings()
         {
             for setting in QueueSetting::ALL {
-                self.writes.push(RecordKey::Queue(queue.destination().clone(), setting).delete());
+                self.writes.push(FactKey::Queue(queue.destination().clone(), setting).delete());
             }
         }
     }

@@ -11,7 +11,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::time::Moment;
 use corriere_store::producers::split_user;
 use corriere_store::{
-    Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Record, Recovered,
+    Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient, Recovered,
     RecoveredMessage, StoredId,
 };
 
@@ -20,10 +20,10 @@ use crate::machine::admission::{DuplicateKey, RecoveredId};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::destinations::{RetainedMessages, Swap};
 use crate::machine::errors::Expected;
+use crate::machine::facts::FactKey;
 use crate::machine::ids::{EntryKey, QueueKey, Target};
 use crate::machine::paging::Pager;
 use crate::machine::queue::EntryState;
-use crate::machine::records::RecordKey;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
@@ -56,7 +56,7 @@ impl Machine {
         machine.dedup.recover(recovered.producers);
         let acknowledged = recovered.prepared.iter().flat_map(|prepared| &prepared.acknowledged);
         let mut acks: PreparedAcks = acknowledged.map(|id| (*id, None)).collect();
-        // Retained messages are found through their records.
+        // Retained messages are found through their facts.
         for queue in recovered.queues.into_iter().filter(|it| it.destination.name() != RETAINED_QUEUE) {
             if let Some(Target::Queue(key)) = machine.destinations.find_or_create(&queue.destination) {
                 machine.recover_queue(
@@ -94,33 +94,31 @@ impl Machine {
         for prepared in recovered.prepared {
             machine.recover_prepared(prepared, &acks);
         }
-        machine.recover_records(recovered.records);
+        machine.recover_facts(recovered.facts);
         // The recovered queues are already stored, and no consumer exists yet.
         while machine.destinations.pop_new_queue().is_some() {}
         machine.scheduler.end_recovery(recovered.last_id, machine.destinations.last_key());
         machine
     }
 
-    /// Passes each record to its owner. The queues, subscriptions and transactions must have been recovered.
-    fn recover_records(&mut self, records: Vec<Record>) {
+    /// Passes each fact to its owner. The queues, subscriptions and transactions must have been recovered.
+    fn recover_facts(&mut self, facts: Vec<Fact>) {
         let (mut swaps, mut duplicate_ids) = (Vec::new(), Vec::new());
-        for Record { key, value, message } in records {
-            let result = match RecordKey::parse(&key) {
-                Some(RecordKey::Queue(queue, setting)) => self.recover_queue_setting(&queue, setting, &value),
-                Some(RecordKey::Rename(number)) => {
-                    Swap::recovered(number, &value).map(|swap| swaps.push(swap))
-                }
-                Some(RecordKey::DuplicateId { destination, user, id }) => {
+        for Fact { key, value, message } in facts {
+            let result = match FactKey::parse(&key) {
+                Some(FactKey::Queue(queue, setting)) => self.recover_queue_setting(&queue, setting, &value),
+                Some(FactKey::Rename(number)) => Swap::recovered(number, &value).map(|swap| swaps.push(swap)),
+                Some(FactKey::DuplicateId { destination, user, id }) => {
                     RecoveredId::read(DuplicateKey::new(destination, user, id), &value)
                         .map(|id| duplicate_ids.push(id))
                 }
-                Some(RecordKey::Retained(topic)) => self.retained.recover(&topic, &value, message),
-                Some(RecordKey::Will(number)) => self.mailboxes.recover_will(number, &value),
-                Some(RecordKey::Mailbox(number, part)) => self.recover_mailbox_part(number, part, value),
+                Some(FactKey::Retained(topic)) => self.retained.recover(&topic, &value, message),
+                Some(FactKey::Will(number)) => self.mailboxes.recover_will(number, &value),
+                Some(FactKey::Mailbox(number, part)) => self.recover_mailbox_part(number, part, value),
                 None => Err("unknown key"),
             };
             if let Err(reason) = result {
-                tracing::error!(key = &*key, reason, "ignoring an invalid record in the store");
+                tracing::error!(key = &*key, reason, "ignoring an invalid fact in the store");
             }
         }
         self.durables.recover_renames(swaps, &mut self.destinations);

@@ -25,7 +25,7 @@ impl Machine {
         }
         let is_busy = in_use(&from, "another rename; try again".to_owned());
         let swap = self.durables.begin_rename([from, to]).ok_or(is_busy)?;
-        self.writes.push(swap.to_record());
+        self.writes.push(swap.to_fact());
         self.writes.on_complete(OnStored::Rename(Box::new(swap)));
         Ok(())
     }

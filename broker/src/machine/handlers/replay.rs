@@ -1,6 +1,6 @@
 //! Replays retained messages to retroactive consumers and to the new filters of mailboxes, in batches.
 //!
-//! A durable mailbox stores a record of the replay together with the filter. Each batch then stores its persistent
+//! A durable mailbox stores a fact of the replay together with the filter. Each batch then stores its persistent
 //! copies together with the new position, so a crash neither loses nor repeats one. Every filter has its own write in
 //! flight, so that a short replay precedes the persistent messages that are sent after the filter was bound.
 
@@ -16,10 +16,10 @@ use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
 use crate::machine::errors::Expected;
+use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::mailboxes::Filter;
 use crate::machine::queue::Queue;
-use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
@@ -48,24 +48,24 @@ impl Machine {
         }
     }
 
-    /// Starts or restarts the replay to `filter`. Returns the record that the caller must store, if it needs one.
+    /// Starts or restarts the replay to `filter`. Returns the fact that the caller must store, if it needs one.
     pub(super) fn begin_replay(&mut self, number: u64, filter: &Filter) -> Option<StoreOperation> {
         let mailbox = self.mailboxes.get(number).expected()?;
         let key = (mailbox.queue, filter.id);
-        let had_record = self.replays.cancel(key);
+        let had_fact = self.replays.cancel(key);
         let mut replay = Replay::new(filter.settings.topic.clone(), self.cache.next_id());
         if mailbox.is_durable {
-            replay.record = Some(RecordKey::Mailbox(number, MailboxPart::Replay(filter.id)));
-            // A replay needs no record if it can finish at once without any room in the store.
+            replay.fact = Some(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)));
+            // A replay needs no fact if it can finish at once without any room in the store.
             let trial = self.retained.continue_replay(&replay, 0);
             self.context.budget().charge(trial.cost);
-            if trial.rest.is_none() && !had_record {
-                replay.record = None;
+            if trial.rest.is_none() && !had_fact {
+                replay.fact = None;
             }
         }
-        let record = replay.record.as_ref().map(|record| record.put(replay.to_fields()));
+        let fact = replay.fact.as_ref().map(|fact| fact.put(replay.to_fields()));
         self.replays.insert(key, replay);
-        record
+        fact
     }
 
     /// Adds retained messages to a subscription until the step's budget is spent or it must wait. An offline mailbox
@@ -89,7 +89,7 @@ impl Machine {
             let mut batch = self.retained.continue_replay(&replay, store_bytes);
             self.context.budget().charge(batch.cost);
             let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
-            if replay.record.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
+            if replay.fact.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
                 self.write_replay(key, replay, batch, &user);
             } else {
                 self.enqueue_replay(key, &replay, batch);
@@ -167,7 +167,7 @@ impl Machine {
         self.enqueue(key, message, reason);
     }
 
-    /// Stores the persistent copies of `batch`, atomically with moving the replay's record past them.
+    /// Stores the persistent copies of `batch`, atomically with moving the replay's fact past them.
     fn write_replay(&mut self, key: (QueueKey, u64), start: Replay, batch: ReplayBatch, user: &Arc<str>) {
         let queue = key.0;
         let Some(topic) = self.destinations.queue(queue).map(Queue::target).expected() else { return };
@@ -184,9 +184,9 @@ impl Machine {
             appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
             copies.push((name, routed));
         }
-        let position = start.record.as_ref().map(|record| match &batch.rest {
-            Some(rest) => record.put(rest.to_fields()),
-            None => record.delete(),
+        let position = start.fact.as_ref().map(|fact| match &batch.rest {
+            Some(rest) => fact.put(rest.to_fields()),
+            None => fact.delete(),
         });
         let write = ReplayWrite { key, copies, start, rest: batch.rest };
         self.writes.begin_batch(position, OnStored::Replay(Box::new(write)));

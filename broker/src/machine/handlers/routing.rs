@@ -15,8 +15,8 @@ use crate::machine::ids::{ConnectionKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Returns whether a send writes a record, and so needs room in the store even if no recipient stores it.
-    fn has_record(&self, sender: ConnectionKey, message: &Message) -> bool {
+    /// Returns whether a send writes a fact, and so needs room in the store even if no recipient stores it.
+    fn has_fact(&self, sender: ConnectionKey, message: &Message) -> bool {
         self.needs_store_to_retain(message) || self.mailboxes.state_entry_of(sender, message).is_some()
     }
 
@@ -105,7 +105,7 @@ impl Machine {
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
         let Some(to) = &headers.destination else { return false };
-        if self.has_record(sender, message) {
+        if self.has_fact(sender, message) {
             return true;
         }
         if !headers.is_persistent() || to.is_temporary() {

@@ -301,7 +301,7 @@ impl Machine {
                 self.duplicate_ids.claim(key, Claim::Transaction(transaction), persistence);
             }
             (None, Some((operations, waiters)), Some(id)) => {
-                operations.push(self.duplicate_ids.next_record(&key, self.context.wall(), None));
+                operations.push(self.duplicate_ids.next_fact(&key, self.context.wall(), None));
                 waiters.continuations.push(OnStored::DuplicateId(key.clone()));
                 self.duplicate_ids.claim(key, Claim::Write(id), Persistence::OnSuccess);
             }

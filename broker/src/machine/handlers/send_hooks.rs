@@ -9,9 +9,9 @@ use corriere_core::{Destination, DestinationKind, Message};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
+use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::ConnectionKey;
 use crate::machine::mailboxes::MailboxWrite;
-use crate::machine::records::{MailboxPart, RecordKey};
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
 
@@ -75,7 +75,7 @@ impl Machine {
     ) -> SideWrites<OnStored> {
         let mut side = SideWrites::default();
         if let Some((mailbox, key)) = self.mailboxes.state_entry_of(sender, message) {
-            side.operations.push(RecordKey::Mailbox(mailbox, MailboxPart::State(key)).put(Bytes::new()));
+            side.operations.push(FactKey::Mailbox(mailbox, MailboxPart::State(key)).put(Bytes::new()));
             let write = MailboxWrite::State { mailbox, key, value: Some(Bytes::new()) };
             side.continuations.push(OnStored::Mailbox(Box::new(write)));
         }

@@ -430,7 +430,7 @@ impl Machine {
                 },
                 OnStored::Import { request, routed, duplicate_key } => {
                     if let Some(key) = duplicate_key {
-                        self.settle_duplicate_id(*key, outcome.is_ok());
+                        self.resolve_duplicate_id(*key, outcome.is_ok());
                     }
                     match outcome {
                         Ok(()) => self.complete_import(request, routed),
@@ -438,7 +438,7 @@ impl Machine {
                     }
                 }
                 OnStored::Firing(firing) => self.on_firing_stored(*firing, outcome.is_ok()),
-                OnStored::DuplicateId(key) => self.settle_duplicate_id(key, outcome.is_ok()),
+                OnStored::DuplicateId(key) => self.resolve_duplicate_id(key, outcome.is_ok()),
                 OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
                     if self.pager.is_enabled() {
                         self.transactions.on_send_stored(transaction, stored);

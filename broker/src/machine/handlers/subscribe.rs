@@ -16,10 +16,10 @@ use super::routing::check_physical;
 use crate::machine::clients::{Browser, Consumer};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::facts::QueueSetting;
 use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
-use crate::machine::records::QueueSetting;
 use crate::machine::state::Machine;
 
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";

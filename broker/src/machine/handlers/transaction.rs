@@ -36,10 +36,8 @@ impl Machine {
         if let Some(operation) = transaction.begin_storing(decision) {
             self.mark_in_doubt(key, decision);
             self.writes.push(operation);
-            for record in
-                self.duplicate_ids.records_of(key, decision == Decision::Prepare, self.context.wall())
-            {
-                self.writes.extend_last(record);
+            for fact in self.duplicate_ids.facts_of(key, decision == Decision::Prepare, self.context.wall()) {
+                self.writes.extend_last(fact);
             }
             self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
@@ -125,7 +123,7 @@ impl Machine {
         self.notify_participants(key, transaction.participants(), true);
         let (work, write_count) = (transaction.into_work(), self.retained.write_count());
         for id in self.duplicate_ids.take_keys_of(key) {
-            self.settle_duplicate_id(id, true);
+            self.resolve_duplicate_id(id, true);
         }
         for ack in work.acks {
             self.commit_ack(ack);
@@ -271,7 +269,7 @@ impl Machine {
         }
         self.notify_participants(key, transaction.participants(), false);
         for id in self.duplicate_ids.take_keys_of(key) {
-            self.settle_duplicate_id(id, false);
+            self.resolve_duplicate_id(id, false);
         }
         // Clear a message's in-doubt flag only if this transaction set it. Another may have sent the same message.
         if transaction.is_in_doubt() {

@@ -1,7 +1,7 @@
 //! Wills: the messages that the broker publishes for a mailbox whose connection has ended.
 //!
 //! A will is stored while its connection is open, so a restart publishes the wills of the connections that a crash
-//! has ended. One store batch publishes a will, retains it and deletes its record, so a crash cannot repeat it.
+//! has ended. One store batch publishes a will, retains it and deletes its fact, so a crash cannot repeat it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
+use crate::machine::facts::FactKey;
 use crate::machine::footprint::weight;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
 use crate::machine::mailboxes::{self, MailboxWrite, Will};
-use crate::machine::records::RecordKey;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
@@ -31,8 +31,8 @@ use crate::machine::warnings::WarningKind;
 
 /// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// About how many times its size a record reserves in the journal's checkpoint.
-const RECORD_SPACE_FACTOR: u64 = 6;
+/// About how many times its size a fact reserves in the journal's checkpoint.
+const FACT_SPACE_FACTOR: u64 = 6;
 
 impl Machine {
     /// Validates and charges the will of `connection`. The caller must set its mailbox.
@@ -61,13 +61,13 @@ impl Machine {
         let mut will = Will::new(message.clone(), milliseconds(delay));
         will.charge = charge;
         job::set_owner(&mut will.message, self.schedule_owner(connection));
-        self.reserve_will_record(connection, destination, &mut will)?;
+        self.reserve_will_fact(connection, destination, &mut will)?;
         Ok(will)
     }
 
-    /// Charges the record of `will` to a nearly full store. Beyond the share, a small will stays in memory, because
+    /// Charges the fact of `will` to a nearly full store. Beyond the share, a small will stays in memory, because
     /// devices must be able to connect and drain the store.
-    fn reserve_will_record(
+    fn reserve_will_fact(
         &mut self,
         connection: ConnectionKey,
         destination: &Destination,
@@ -76,9 +76,9 @@ impl Machine {
         // Wills have a share of their own, or those of connected devices would block their user's sends.
         let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
         let size = will.message.size();
-        let bytes = size as u64 * RECORD_SPACE_FACTOR;
+        let bytes = size as u64 * FACT_SPACE_FACTOR;
         let is_small = weight(size) == 1;
-        // A full store still accepts records.
+        // A full store still accepts facts.
         let is_accepted = is_small || self.admission.store_full_reason().is_none();
         if is_accepted && bytes <= self.store_account.remaining(&payer) {
             if self.store_account.share().is_some() {
@@ -90,7 +90,7 @@ impl Machine {
         if !is_small {
             return Err(ProviderError::QuotaExceeded { reason });
         }
-        will.has_record = false;
+        will.has_fact = false;
         // All devices share one warning, because each can have a topic of its own.
         if let Some(topic) = mailboxes::common_topic()
             && self.warnings.is_due(&topic, WarningKind::Full, self.context.now())
@@ -102,10 +102,10 @@ impl Machine {
 
     pub(super) fn add_will(&mut self, will: Will) -> u64 {
         let number = self.mailboxes.next_number();
-        if will.has_record
-            && let Some(record) = will.to_record(number).expected()
+        if will.has_fact
+            && let Some(fact) = will.to_fact(number).expected()
         {
-            self.writes.push(record);
+            self.writes.push(fact);
         }
         self.mailboxes.insert_will(number, will);
         number
@@ -152,7 +152,7 @@ impl Machine {
             self.timers.remove(due, Timer::Mailbox(MailboxTimer::Will(number)));
         }
         self.mailboxes.remove_will(number);
-        self.writes.push(RecordKey::Will(number).delete());
+        self.writes.push(FactKey::Will(number).delete());
     }
 
     pub(super) fn publish_will(&mut self, number: u64) {
@@ -199,7 +199,7 @@ impl Machine {
         };
         self.charge(ticket, &mut routed);
         let mut side = SideWrites::default();
-        side.operations.push(RecordKey::Will(number).delete());
+        side.operations.push(FactKey::Will(number).delete());
         self.retain_early(&routed, &mut side);
         // Like a dead letter, a will has no sender who could repeat it if the store is full.
         let append = self.destinations.append_operation(&routed, EnqueueReason::MovedIn, || None);

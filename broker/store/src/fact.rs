@@ -1,4 +1,4 @@
-//! Records: the state that is neither a message nor a subscription.
+//! Facts: the state that is neither a message nor a subscription.
 
 use std::sync::Arc;
 
@@ -6,29 +6,29 @@ use bytes::Bytes;
 
 use super::StoredId;
 
-/// The queue of the retained messages. Each belongs to a [`Record`], which names its topic.
+/// The queue of the retained messages. Each belongs to a [`Fact`], which names its topic.
 pub const RETAINED_QUEUE: &str = "$corriere.retained";
 
-/// The start of the keys under which a member of a cluster keeps its own state. A broker never sees these records.
+/// The start of the keys under which a member of a cluster keeps its own state. A broker never sees these facts.
 pub const REPLICA_PREFIX: &str = "replica ";
 
 /// A small value that is stored under a key.
 ///
-/// A store returns all records when it is opened, and may keep them in memory. Bulky data therefore belongs in
+/// A store returns all facts when it is opened, and may keep them in memory. Bulky data therefore belongs in
 /// `message`, which is loaded on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
-    /// A word that names the kind of record, a space, and whatever tells the records of that kind apart.
+pub struct Fact {
+    /// A word that names the kind of fact, a space, and whatever tells the facts of that kind apart.
     pub key: Arc<str>,
     /// The value, which the store does not interpret.
     pub value: Bytes,
     /// A message that was appended earlier in the same batch, outside a transaction. The store removes it when the
-    /// record is replaced or deleted.
+    /// fact is replaced or deleted.
     pub message: Option<StoredId>,
 }
 
-impl Record {
-    /// Creates a record without a message.
+impl Fact {
+    /// Creates a fact without a message.
     pub fn new(key: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Self {
         Self { key: key.into(), value: value.into(), message: None }
     }

@@ -1,6 +1,6 @@
-//! The keys of the broker's records, which persist all state that is neither a message nor a subscription.
+//! The keys of the broker's facts, which persist all state that is neither a message nor a subscription.
 //!
-//! The component that owns a key also encodes its value. It writes [`RecordKey::put`] or [`RecordKey::delete`] like any
+//! The component that owns a key also encodes its value. It writes [`FactKey::put`] or [`FactKey::delete`] like any
 //! other store operation, and gets the value back from `handlers/recovery.rs`. `docs/journal-format.md` lists the values.
 
 use std::fmt;
@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::Destination;
-use corriere_store::{Record, StoreOperation};
+use corriere_store::{Fact, StoreOperation};
 
-/// The key of a record. Stores persist its text, so that must not change.
+/// The key of a fact. Stores persist its text, so that must not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum RecordKey {
+pub(crate) enum FactKey {
     Queue(Destination, QueueSetting),
     /// The renaming of a durable subscription, with its position among all of them.
     Rename(u64),
@@ -58,7 +58,7 @@ pub(crate) enum MailboxPart {
     Replay(u64),
 }
 
-impl fmt::Display for RecordKey {
+impl fmt::Display for FactKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Queue(queue, setting) => write!(f, "queue {} {}", setting.name(), queue.name()),
@@ -74,13 +74,13 @@ impl fmt::Display for RecordKey {
     }
 }
 
-impl RecordKey {
+impl FactKey {
     pub(crate) fn put(&self, value: impl Into<Bytes>) -> StoreOperation {
-        StoreOperation::PutRecord(Record::new(self.to_string(), value))
+        StoreOperation::PutFact(Fact::new(self.to_string(), value))
     }
 
     pub(crate) fn delete(&self) -> StoreOperation {
-        StoreOperation::DeleteRecord(self.to_string().into())
+        StoreOperation::DeleteFact(self.to_string().into())
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
@@ -109,7 +109,7 @@ impl RecordKey {
     }
 }
 
-/// Builds the value of a record from the fields that a `FieldReader` reads.
+/// Builds the value of a fact from the fields that a `FieldReader` reads.
 #[derive(Debug, Default)]
 pub(crate) struct Fields(Vec<u8>);
 
