@@ -158,10 +158,10 @@ impl Harness {
         }
     }
 
-    /// Limits the store operations that share a batch. The work budget stays, because this model predicts all effects
-    /// of each step. The model in `store/crash/mixed` covers the work that continues in later steps.
-    pub(crate) fn with_batch_operations(mut self, count: usize) -> Self {
-        self.limits.batch_operations = count;
+    /// Limits the store operations that share a batch, and the messages that a queue reads ahead. The limits that defer
+    /// work to a task stay, because this model predicts all effects of each step. `store/crash/mixed` covers those.
+    pub(crate) fn with_store_limits(mut self, batch_operations: usize, loads: usize) -> Self {
+        self.limits = StepLimits { batch_operations, loads, ..self.limits };
         self.machine = self.machine.with_step_limits(self.limits);
         self
     }

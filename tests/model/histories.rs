@@ -80,8 +80,9 @@ fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
         |(config, supports_paging, history, priorities)| {
             let config = BrokerConfig { prioritized_messages: priorities, ..config };
             let batch_operations = [1, 2, 4_096][(case % 3) as usize];
+            let loads = [1, 2, 256][(case / 3 % 3) as usize];
             let mut harness =
-                Harness::with_paging(config, supports_paging).with_batch_operations(batch_operations);
+                Harness::with_paging(config, supports_paging).with_store_limits(batch_operations, loads);
             run_history(&mut harness, &history).map_err(|Violation(text)| {
                 TestCaseError::fail(format!("trace:\n{}\n\n{text}", harness.log()))
             })?;

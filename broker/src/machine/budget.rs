@@ -35,11 +35,18 @@ pub struct StepLimits {
     pub work: u64,
     /// The number of independent store operations that share a batch. At least 1. Default: 4,096.
     pub batch_operations: usize,
+    /// The number of messages that a queue or a browser skips, for example because they do not match a selector, before
+    /// it yields to other work. At least 1. Default: 4,096.
+    pub skips: usize,
+    /// The number of messages that a queue reads ahead at a time. At least 1. Default: 256.
+    pub loads: usize,
+    /// The number of topics whose retained messages are replayed in one batch. At least 1. Default: 512.
+    pub replay_topics: usize,
 }
 
 impl Default for StepLimits {
     fn default() -> Self {
-        Self { work: 2_000_000, batch_operations: 4_096 }
+        Self { work: 2_000_000, batch_operations: 4_096, skips: 4_096, loads: 256, replay_topics: 512 }
     }
 }
 

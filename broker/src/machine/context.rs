@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use corriere_core::Timestamp;
 use corriere_core::time::Moment;
 
-use super::budget::WorkBudget;
+use super::budget::{StepLimits, WorkBudget};
 use super::ids::{ConsumerKey, QueueKey};
 use super::io::Effects;
 use super::queue::Queue;
@@ -15,6 +15,7 @@ use super::queue::Queue;
 pub(crate) struct StepContext {
     now: Moment,
     effects: Effects,
+    limits: StepLimits,
     budget: WorkBudget,
     /// Queues scheduled for dispatch because a message or consumer credit became available.
     due_queues: VecDeque<QueueKey>,
@@ -50,6 +51,15 @@ impl StepContext {
 
     pub(crate) fn effects(&mut self) -> &mut Effects {
         &mut self.effects
+    }
+
+    pub(crate) fn limits(&self) -> &StepLimits {
+        &self.limits
+    }
+
+    pub(crate) fn set_limits(&mut self, limits: StepLimits) {
+        self.limits = limits;
+        self.budget = WorkBudget::new(limits.work);
     }
 
     pub(crate) fn budget(&mut self) -> &mut WorkBudget {

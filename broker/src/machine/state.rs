@@ -8,7 +8,7 @@ use super::accounts::SpaceAccount;
 use super::admission::{Admission, DuplicateDetector, DuplicateIds};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
-use super::budget::{StepLimits, WorkBudget};
+use super::budget::StepLimits;
 use super::cache::MessageCache;
 use super::clients::Clients;
 use super::clients::dispatch_marks::DispatchMarks;
@@ -123,7 +123,7 @@ impl Machine {
     /// Replaces the default sizes at which the machine divides its work.
     #[must_use]
     pub fn with_step_limits(mut self, limits: StepLimits) -> Self {
-        *self.context.budget() = WorkBudget::new(limits.work);
+        self.context.set_limits(limits);
         self.writes.set_max_operations(limits.batch_operations);
         self
     }

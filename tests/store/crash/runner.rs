@@ -210,7 +210,13 @@ pub(crate) fn crashes(first: u64, operations: u64, crash_mode: CrashMode, random
 /// Draws limits that are mostly so small that a few messages need several tasks and batches.
 pub(crate) fn random_step_limits(random: &mut Random) -> StepLimits {
     let work = *random.pick(&[2, 200, 2_000, 20_000, StepLimits::default().work]);
-    StepLimits { work, batch_operations: *random.pick(&[1, 2, 64]) }
+    StepLimits {
+        work,
+        batch_operations: *random.pick(&[1, 2, 64]),
+        skips: *random.pick(&[1, 2, 64]),
+        loads: *random.pick(&[1, 2, 64]),
+        replay_topics: *random.pick(&[1, 2, 64]),
+    }
 }
 
 pub(crate) fn random_crash_mode(random: &mut Random) -> CrashMode {

@@ -26,7 +26,7 @@ use super::dispatch_marks::DispatchMarks;
 use crate::machine::destinations::Destinations;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
-use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
+use crate::machine::queue::{Backlog, Entry, Queue};
 use crate::machine::sequence_map::SequenceMap;
 use crate::machine::unsettled::Tally;
 use crate::machine::usage::UsageToken;
@@ -410,16 +410,16 @@ impl Consumer {
     /// A consumer with explicit credit waits for the whole scan, because an early reply to its drain request
     /// would wrongly tell the client that no message matches.
     ///
-    /// A consumer with a prefetch window stops waiting once the scan has skipped `SCAN_BUDGET` messages, so
+    /// A consumer with a prefetch window stops waiting once the scan has skipped `max_skips` messages, so
     /// that its subscribe request does not time out on a large backlog.
-    pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Moment) -> bool {
+    pub(super) fn is_waiting_for_load(&self, queue: &Queue, max_skips: usize, now: Moment) -> bool {
         if queue.is_paused() {
             return false;
         }
         let max_skipped = match self.flow {
             Flow::Explicit(credit) if credit.is_drained() => return false,
             Flow::Explicit(_) => usize::MAX,
-            Flow::Window { .. } => SCAN_BUDGET,
+            Flow::Window { .. } => max_skips,
         };
         match self.first_reserved() {
             Some(at) => entry_in(queue, at)

@@ -413,6 +413,7 @@ impl Clients {
         &mut self,
         queue: impl Fn(QueueKey) -> Option<&'a Queue>,
         is_filling: impl Fn(&Queue) -> bool,
+        max_skips: usize,
         now: Moment,
     ) -> Vec<(ConsumerKey, Vec<RequestId>)> {
         if self.awaiting_dispatch.is_empty() {
@@ -421,7 +422,8 @@ impl Clients {
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
             Some(consumer) => {
                 let may_fill = |it: &Queue| {
-                    consumer.is_waiting_for_load(it, now) || (consumer.is_draining() && is_filling(it))
+                    consumer.is_waiting_for_load(it, max_skips, now)
+                        || (consumer.is_draining() && is_filling(it))
                 };
                 consumer.can_receive()
                     && (consumer.can_serve_waiting() || consumer.queues().filter_map(&queue).any(may_fill))

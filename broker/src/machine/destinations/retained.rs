@@ -34,8 +34,9 @@ const BUDGET_DIVISOR: u64 = 8;
 /// The number of users who can all reach their limit of flagged messages.
 const FULL_USERS: u64 = 4;
 
-/// The most topics that one call replays or expires, and the size at which a replay returns earlier.
-const BATCH_TOPICS: usize = 512;
+/// The most topics that one call expires.
+const MAX_EXPIRED_TOPICS: usize = 512;
+/// The size at which a batch of a replay ends early.
 const BATCH_BYTES: u64 = 256 * 1024;
 
 #[derive(Debug, Default)]
@@ -307,7 +308,7 @@ impl RetainedMessages {
 
     /// Removes some of the flagged messages that have expired. Returns the operations that delete their facts.
     pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<StoreOperation> {
-        let expired = self.expiring.iter().take_while(|(time, _)| *time < now).take(BATCH_TOPICS);
+        let expired = self.expiring.iter().take_while(|(time, _)| *time < now).take(MAX_EXPIRED_TOPICS);
         let topics: Vec<_> = expired.map(|(_, topic)| Arc::clone(topic)).collect();
         topics.iter().filter_map(|topic| self.remove_flagged(topic)).collect()
     }
@@ -519,12 +520,17 @@ impl RetainedMessages {
     }
 
     /// Returns the next flagged messages of `replay`. Those that must be stored need at most `store_bytes` together.
-    pub(crate) fn continue_replay(&self, replay: &Replay, mut store_bytes: u64) -> ReplayBatch {
+    pub(crate) fn continue_replay(
+        &self,
+        replay: &Replay,
+        max_topics: usize,
+        mut store_bytes: u64,
+    ) -> ReplayBatch {
         let mut batch = ReplayBatch { cost: NAME_COST, ..ReplayBatch::default() };
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         let (mut rest, mut is_complete) = (replay.clone(), true);
         for (index, history) in self.candidates(&replay.filter, replay.after.as_deref()).enumerate() {
-            if index == BATCH_TOPICS || bytes >= BATCH_BYTES {
+            if index == max_topics || bytes >= BATCH_BYTES {
                 is_complete = false;
                 break;
             }

@@ -4,7 +4,6 @@ use crate::machine::clients::BrowseStep;
 use crate::machine::errors::Expected;
 use crate::machine::ids::ConsumerKey;
 use crate::machine::paging::ScanWaiter;
-use crate::machine::queue::SCAN_BUDGET;
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 
@@ -12,7 +11,7 @@ impl Machine {
     /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or when a
     /// message must be paged in.
     pub(super) fn poll_browser(&mut self, key: ConsumerKey) {
-        let (mut skips, now) = (SCAN_BUDGET, self.context.wall());
+        let (mut skips, now) = (self.context.limits().skips, self.context.wall());
         while let Some(browser) = self.clients.browser_mut(key).expected()
             && let Some(queue) = browser.queue()
         {

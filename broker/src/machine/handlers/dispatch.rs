@@ -93,7 +93,8 @@ impl Machine {
                 is_complete = false;
                 break;
             }
-            let Some((position, key)) = queue.select(self.context.budget()) else { break };
+            let max_skips = self.context.limits().skips;
+            let Some((position, key)) = queue.select(max_skips, self.context.budget()) else { break };
             let Some(consumer) = self.clients.consumer_mut(key).expected() else { break };
             let Some(entry) = queue.backlog().get(position).expected() else { break };
             self.context.budget().charge(MESSAGE_COST);
@@ -221,7 +222,8 @@ impl Machine {
             queue.durable_name().is_none()
                 && matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic))
         };
-        for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.moment()) {
+        let (max_skips, now) = (self.context.limits().skips, self.context.moment());
+        for (key, requests) in self.clients.take_dispatched(queue, is_filling, max_skips, now) {
             self.sync_dispatcher(key);
             for request in requests {
                 self.confirm(request, Ok(Confirmation::Done));

@@ -3,7 +3,7 @@
 use corriere_core::DiscardReason;
 
 use crate::machine::ids::QueueKey;
-use crate::machine::queue::{Backlog, Entry, MAX_LOADS};
+use crate::machine::queue::{Backlog, Entry};
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -16,7 +16,7 @@ impl Machine {
         let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else {
             return true;
         };
-        let unknown: Vec<_> = index.unknown().take(MAX_LOADS).collect();
+        let unknown: Vec<_> = index.unknown().take(self.context.limits().loads).collect();
         for at in index.take_superseded().into_iter().map(|position| key.at(position)) {
             // A message that is in flight is discarded only if it is requeued.
             if self.destinations.entry(at).is_some_and(Entry::is_waiting) {

@@ -20,7 +20,8 @@ impl Machine {
     /// Starts loading the paged-out messages that a queue is about to dispatch or dead-letter.
     pub(super) fn read_ahead(&mut self, key: QueueKey) {
         let Some(queue) = self.destinations.queue(key).expected() else { return };
-        if !queue.backlog().needs_read_ahead() || self.destinations.is_being_replaced(key) {
+        let max_loads = self.context.limits().loads;
+        if !queue.backlog().needs_read_ahead(max_loads) || self.destinations.is_being_replaced(key) {
             return;
         }
         let mut without_demand = Vec::new();
@@ -31,7 +32,7 @@ impl Machine {
                 0
             }
         };
-        let candidates = queue.dispatcher().read_ahead(queue.backlog(), credit);
+        let candidates = queue.dispatcher().read_ahead(queue.backlog(), max_loads, credit);
         // Nothing is loaded for these consumers of several queues, so the queue needs another turn later.
         for consumer in without_demand {
             if let Some(consumer) = self.clients.consumer_mut(consumer)
@@ -47,7 +48,8 @@ impl Machine {
     /// Starts loading the bodies of `candidates` in order, until the queue reaches its read-ahead limit.
     pub(super) fn load_bodies(&mut self, key: QueueKey, candidates: Vec<Position>) {
         let Some(backlog) = self.destinations.backlog_mut(key).expected() else { return };
-        for (position, id) in backlog.read_ahead(candidates, self.cache.limit() / READ_AHEAD_DIVISOR) {
+        let max_bytes = self.cache.limit() / READ_AHEAD_DIVISOR;
+        for (position, id) in backlog.read_ahead(candidates, self.context.limits().loads, max_bytes) {
             self.pager.load_for_queue(id, key.at(position));
         }
     }

@@ -57,7 +57,7 @@ impl Machine {
         if mailbox.is_durable {
             replay.fact = Some(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)));
             // A replay needs no fact if it can finish at once without any room in the store.
-            let trial = self.retained.continue_replay(&replay, 0);
+            let trial = self.retained.continue_replay(&replay, self.context.limits().replay_topics, 0);
             self.context.budget().charge(trial.cost);
             if trial.rest.is_none() && !had_fact {
                 replay.fact = None;
@@ -86,7 +86,8 @@ impl Machine {
                 self.replays.insert(key, replay);
                 return self.retry_replays(queue);
             };
-            let mut batch = self.retained.continue_replay(&replay, store_bytes);
+            let mut batch =
+                self.retained.continue_replay(&replay, self.context.limits().replay_topics, store_bytes);
             self.context.budget().charge(batch.cost);
             let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
             if replay.fact.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {

@@ -24,8 +24,6 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::machine::sequence_map::SequenceMap;
 
-/// The maximum number of messages that a queue reads ahead at a time.
-pub(crate) const MAX_LOADS: usize = 256;
 /// The maximum number of delayed messages that a consumer inherits, which bounds the work of opening it.
 const MAX_ABANDONED: usize = 1_024;
 
@@ -530,10 +528,10 @@ impl Backlog {
         is_paged_out
     }
 
-    /// Returns `true` if the queue has paged-out messages and at most `MAX_LOADS / 2` loads are in progress.
+    /// Returns `true` if the queue has paged-out messages and at most `max_loads / 2` loads are in progress.
     /// Waiting for half of the loads to finish avoids rescanning the queue after every completed load.
-    pub(crate) fn needs_read_ahead(&self) -> bool {
-        self.paged_out + self.pages.count() > 0 && self.loading <= MAX_LOADS / 2
+    pub(crate) fn needs_read_ahead(&self, max_loads: usize) -> bool {
+        self.paged_out + self.pages.count() > 0 && self.loading <= max_loads / 2
     }
 
     /// Returns `true` if the ready message at `position` needs a store read. This is the case if its entry is
@@ -547,19 +545,20 @@ impl Backlog {
     pub(crate) fn read_ahead(
         &mut self,
         mut candidates: Vec<Position>,
+        max_loads: usize,
         max_bytes: u64,
     ) -> Vec<(Position, StoredId)> {
         candidates.retain(|position| self.entries.contains_key(*position));
         let mut started = Vec::new();
         for position in candidates {
-            if !self.can_load(position, max_bytes) {
+            if !self.can_load(position, max_loads, max_bytes) {
                 return started;
             }
             started.extend(self.begin_load(position).map(|id| (position, id)));
         }
         while let Some(&position) = self.dead_letter_loads.front() {
             if self.get(position).is_some_and(|entry| entry.state == EntryState::AwaitingDeadLetter) {
-                if !self.can_load(position, max_bytes) {
+                if !self.can_load(position, max_loads, max_bytes) {
                     break;
                 }
                 started.extend(self.begin_load(position).map(|id| (position, id)));
@@ -569,12 +568,12 @@ impl Backlog {
         started
     }
 
-    /// Returns whether the body of the message at `position` can be paged in without exceeding `MAX_LOADS`
+    /// Returns whether the body of the message at `position` can be paged in without exceeding `max_loads`
     /// concurrent loads or `max_bytes` in total. If no load is in progress, a message of any size is allowed.
-    fn can_load(&self, position: Position, max_bytes: u64) -> bool {
+    fn can_load(&self, position: Position, max_loads: usize, max_bytes: u64) -> bool {
         let size = self.get(position).map_or(0, |entry| entry.message.size());
         self.loading == 0
-            || (self.loading < MAX_LOADS && self.loading_bytes.saturating_add(size) <= max_bytes)
+            || (self.loading < max_loads && self.loading_bytes.saturating_add(size) <= max_bytes)
     }
 
     /// Marks a message as loading and returns its store id. Returns `None` if it is already loading.

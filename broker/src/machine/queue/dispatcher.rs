@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use corriere_core::Selector;
 
-use super::backlog::{Backlog, MAX_LOADS};
+use super::backlog::Backlog;
 use super::cursor::Cursor;
 use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::budget::{VISIT_COST, WorkBudget};
@@ -25,9 +25,6 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 use crate::machine::sequence_map::SequenceMap;
 
-/// The number of messages that a queue or browser may skip in one dispatch pass, for example because they do
-/// not match a selector. It then yields to other work.
-pub(crate) const SCAN_BUDGET: usize = 4_096;
 /// The maximum number of `Lane`s to keep after their last consumer has closed. Some clients open a new
 /// consumer for every receive call. If the new consumer has the same selector, it reuses the lane's cursor
 /// instead of rescanning the queue.
@@ -103,7 +100,7 @@ pub(crate) struct Dispatcher {
     /// The exclusive consumers in failover order. The first consumer is active and the rest are on standby.
     exclusive: Vec<Rank>,
     dispatch_count: u64,
-    /// Whether any lane stopped early in the current dispatch pass because it reached [`SCAN_BUDGET`] or spent the
+    /// Whether any lane stopped early in the current dispatch pass because it reached `StepLimits::skips` or spent the
     /// work budget.
     has_yielded: bool,
     /// The lane with which a search starts. It moves past a lane that has spent the work budget, so that an
@@ -262,6 +259,7 @@ impl Dispatcher {
     pub(super) fn select(
         &mut self,
         backlog: &mut Backlog,
+        max_skips: usize,
         work: &mut WorkBudget,
     ) -> Option<(Position, ConsumerKey)> {
         loop {
@@ -279,7 +277,8 @@ impl Dispatcher {
                     && !work.is_spent()
                     && let Some(id) = self.next_eligible_lane(&ids)
                 {
-                    best = self.seek(id, backlog, work, &mut is_stale).into_iter().chain(best).min();
+                    best =
+                        self.seek(id, backlog, max_skips, work, &mut is_stale).into_iter().chain(best).min();
                     ids.start = id + 1;
                     if work.is_spent() {
                         (self.first_lane, self.has_yielded) = (id + 1, true);
@@ -305,10 +304,11 @@ impl Dispatcher {
         &mut self,
         id: LaneId,
         backlog: &mut Backlog,
+        max_skips: usize,
         work: &mut WorkBudget,
         is_stale: &mut bool,
     ) -> Option<(Position, Rank)> {
-        let budget = self.lane_budget();
+        let budget = max_skips.div_ceil(self.lanes.len() - self.unused_lanes.len());
         while !work.is_spent() {
             work.charge(VISIT_COST);
             let lane = self.lanes.get_mut(id)?;
@@ -360,10 +360,6 @@ impl Dispatcher {
             }
         }
         None
-    }
-
-    fn lane_budget(&self) -> usize {
-        SCAN_BUDGET.div_ceil(self.lanes.len() - self.unused_lanes.len())
     }
 
     /// Decides what dispatch lane `id` (a group of consumers that scan the queue together) does with the
@@ -433,12 +429,13 @@ impl Dispatcher {
     pub(crate) fn read_ahead(
         &self,
         backlog: &Backlog,
+        max_loads: usize,
         mut credit: impl FnMut(ConsumerKey) -> u64,
     ) -> Vec<Position> {
         let mut wanted = Vec::new();
         for (id, lane) in self.lanes.iter().filter(|(_, lane)| !lane.eligible.is_empty()) {
-            let credit = lane.eligible.iter().flat_map(|rank| 0..credit(rank.key)).take(MAX_LOADS).count();
-            let next = lane.cursor.remaining(backlog).take(lane.skipped_in_row.clamp(credit, MAX_LOADS));
+            let credit = lane.eligible.iter().flat_map(|rank| 0..credit(rank.key)).take(max_loads).count();
+            let next = lane.cursor.remaining(backlog).take(lane.skipped_in_row.clamp(credit, max_loads));
             // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits and starve it.
             let mut is_resident = true;
             let next = next.take_while(|it| replace(&mut is_resident, backlog.get(*it).is_some()));

@@ -26,10 +26,10 @@ use corriere_core::{Destination, Message, Timestamp};
 
 pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
+pub(crate) use backlog::Backlog;
 pub use backlog::BrowseCursor;
-pub(crate) use backlog::{Backlog, MAX_LOADS};
 pub use browsed::BrowsedMessage;
-pub(crate) use dispatcher::{Dispatcher, SCAN_BUDGET};
+pub(crate) use dispatcher::Dispatcher;
 pub(crate) use entry::{Entry, EntryState, Failure};
 pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
@@ -523,10 +523,14 @@ impl Queue {
 
     /// Selects the next message to dispatch. Returns the message's position and the consumer that should
     /// receive it.
-    pub(crate) fn select(&mut self, budget: &mut WorkBudget) -> Option<(Position, ConsumerKey)> {
+    pub(crate) fn select(
+        &mut self,
+        max_skips: usize,
+        budget: &mut WorkBudget,
+    ) -> Option<(Position, ConsumerKey)> {
         // The search has its own budget, so that an ordinary one compares all consumers even at the end of a step.
         let mut search = WorkBudget::default();
-        let selected = self.dispatcher.select(&mut self.backlog, &mut search);
+        let selected = self.dispatcher.select(&mut self.backlog, max_skips, &mut search);
         budget.charge(search.spent());
         selected
     }
