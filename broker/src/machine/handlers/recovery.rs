@@ -17,7 +17,7 @@ use corriere_store::{
 
 use crate::config::BrokerConfig;
 use crate::machine::admission::{DuplicateKey, RecoveredId};
-use crate::machine::cache::{MessageRef, RoutedMessage};
+use crate::machine::cache::MessageRef;
 use crate::machine::destinations::{RetainedMessages, Swap};
 use crate::machine::errors::Expected;
 use crate::machine::facts::FactKey;
@@ -182,17 +182,7 @@ impl Machine {
             };
             if let Some(target) = target {
                 self.dedup.mark_in_doubt(&id);
-                let message = MessageRef::recovered(message, target);
-                let _usage = self.destinations.add_incoming(target);
-                let routed = RoutedMessage {
-                    target,
-                    message,
-                    copies: Vec::new(),
-                    forwards: Vec::new(),
-                    charge: None,
-                    store_charge: None,
-                    _usage,
-                };
+                let routed = self.routed_to(target, MessageRef::recovered(message, target));
                 work.sends.push_recovered(routed, id);
             }
         }
