@@ -52,14 +52,15 @@ impl<D: Driver> Connection<D> {
 
     fn send(
         &self,
-        SendMessage { message, transaction, timeout, .. }: SendMessage,
+        SendMessage { producer, message, transaction, timeout }: SendMessage,
     ) -> Result<Receipt, ProviderError> {
         let Some(destination) = message.headers().destination.clone() else {
             return Err(self.context.rejected("the message has no destination"));
         };
         checks::send(&*self.driver, &destination, &message)?;
         let link = self.link.upgrade().ok_or(ProviderError::ConnectionLost)?;
-        let message = Outgoing { record: link.encode(&destination, &message)?, destination };
+        let serial_producer = if D::CAN_PIPELINE_OUTPUTS { None } else { Some(producer) };
+        let message = Outgoing { record: link.encode(&destination, &message)?, destination, serial_producer };
         let (request, receipt) = if let Some(transaction) = transaction {
             (
                 Request::TransactedSend { message, timeout, transaction },

@@ -32,8 +32,8 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// `None`, the number adapts to the handler's speed, so [`Window::prefetch`] keeps changing.
     const PREFETCH: Option<u32> = Some(250);
 
-    /// Whether a listener's worker may publish an output before its previous one is confirmed. Set it to `false` if
-    /// a later [`Batch`] can overtake one that the link has to repeat. Default: `true`.
+    /// Whether a producer or a listener's worker may publish a [`Batch`] before its previous one is confirmed. Set it
+    /// to `false` if a later batch can overtake one that the link has to repeat. Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
 
     /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected

@@ -1,13 +1,17 @@
 //! Publishes batches in order and waits for their confirms. Any number of batches can await confirms at once.
 
+use std::collections::{HashMap, VecDeque};
 use std::future::ready;
+use std::mem::take;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use futures_util::StreamExt;
+use corriere_core::{Destination, ProducerId};
+use futures_util::future::{Fuse, FusedFuture};
 use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
@@ -30,28 +34,33 @@ type Callback = Box<dyn FnOnce(Result<(), ProviderError>) + Send + Sync>;
 pub(crate) struct Outgoing<R> {
     pub(crate) record: R,
     pub(crate) destination: Destination,
+    /// The producer, if its earlier batches must be confirmed before this message is published.
+    pub(crate) serial_producer: Option<ProducerId>,
+}
+
+/// A batch whose timeout has not started yet.
+struct Job<R> {
+    records: Vec<R>,
+    timeout: Duration,
+    is_transaction: bool,
+    waiter: Waiter,
 }
 
 /// The sender of a batch, who waits for its result.
 struct Waiter {
     /// The destination of the first message.
     destination: Destination,
-    deadline: Instant,
+    serial_producer: Option<ProducerId>,
     on_result: Callback,
 }
 
 /// A handle to the publishing task. The task ends when the handle is dropped and no confirm is outstanding.
-pub(crate) struct Publisher<R>(mpsc::UnboundedSender<(Batch<R>, Waiter)>);
+pub(crate) struct Publisher<R>(mpsc::UnboundedSender<Job<R>>);
 
 impl<R: Send + 'static> Publisher<R> {
     pub(crate) fn start<L: Link<Record = R>>(context: &Arc<Context>, link: &Arc<L>) -> Self {
-        let (sender, batches) = mpsc::unbounded_channel();
-        let (started, confirms) = mpsc::unbounded_channel();
-        let publishing = publish_in_order(context.broker, Arc::clone(link), batches, started);
-        let confirming = confirm_in_order(Arc::clone(context), confirms);
-        context.spawn_tracked(async move {
-            tokio::join!(publishing, confirming);
-        });
+        let (sender, jobs) = mpsc::unbounded_channel();
+        context.spawn_tracked(run(Arc::clone(context), Arc::clone(link), jobs));
         Self(sender)
     }
 
@@ -64,64 +73,148 @@ impl<R: Send + 'static> Publisher<R> {
         on_result: impl FnOnce(Result<(), ProviderError>) + Send + Sync + 'static,
     ) {
         let Some(first) = messages.first() else { return on_result(Ok(())) };
-        let deadline = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
         let waiter = Waiter {
             destination: first.destination.clone(),
-            deadline: deadline + GRACE_PERIOD,
+            serial_producer: first.serial_producer,
             on_result: Box::new(on_result),
         };
         let records = messages.into_iter().map(|message| message.record).collect();
-        let _ = self.0.send((Batch { records, deadline, is_transaction }, waiter));
+        let _ = self.0.send(Job { records, timeout, is_transaction, waiter });
     }
 }
 
-async fn publish_in_order<L: Link>(
-    broker: &'static str,
+/// The batches that the link has not seen yet.
+struct Queue<R> {
+    ready: VecDeque<(Batch<R>, Waiter)>,
+    /// The serial producers that have an unconfirmed batch, each with the batches behind it.
+    held: HashMap<ProducerId, VecDeque<Job<R>>>,
+}
+
+impl<R> Queue<R> {
+    fn push(&mut self, job: Job<R>) {
+        if let Some(producer) = job.waiter.serial_producer {
+            if let Some(held) = self.held.get_mut(&producer) {
+                return held.push_back(job);
+            }
+            self.held.insert(producer, VecDeque::new());
+        }
+        self.make_ready(job);
+    }
+
+    fn make_ready(&mut self, Job { records, timeout, is_transaction, waiter }: Job<R>) {
+        self.ready.push_back((Batch { records, deadline: Instant::now() + timeout, is_transaction }, waiter));
+    }
+
+    /// Reports the result of a batch, and lets its producer continue.
+    fn complete(&mut self, waiter: Waiter, result: Result<(), ProviderError>) {
+        let is_blocked = result.as_ref().is_err_and(ProviderError::is_full);
+        (waiter.on_result)(result);
+        let Some(producer) = waiter.serial_producer else { return };
+        let mut held = self.held.remove(&producer).unwrap_or_default();
+        if is_blocked {
+            // These would overtake the sender's retry, or time out one after the other.
+            for job in take(&mut held) {
+                if job.waiter.destination == waiter.destination {
+                    let reason = "the producer's previous message was not accepted".to_owned();
+                    (job.waiter.on_result)(Err(exhausted(&waiter.destination, reason)));
+                } else {
+                    held.push_back(job);
+                }
+            }
+        }
+        if let Some(next) = held.pop_front() {
+            self.held.insert(producer, held);
+            self.make_ready(next);
+        }
+    }
+}
+
+async fn run<L: Link>(
+    context: Arc<Context>,
     link: Arc<L>,
-    mut batches: mpsc::UnboundedReceiver<(Batch<L::Record>, Waiter)>,
-    started: mpsc::UnboundedSender<(Confirm, Waiter)>,
+    mut jobs: mpsc::UnboundedReceiver<Job<L::Record>>,
 ) {
-    while let Some((batch, waiter)) = batches.recv().await {
-        let confirm: Confirm = match timeout_at(waiter.deadline, link.publish(batch)).await {
-            Ok(Ok(confirm)) => confirm,
-            Ok(Err(error)) => Box::pin(ready(Err(error))),
-            Err(_) => Box::pin(ready(Err(timed_out(broker, &waiter.destination)))),
-        };
-        let _ = started.send((confirm, waiter));
-    }
-}
-
-async fn confirm_in_order(context: Arc<Context>, mut confirms: mpsc::UnboundedReceiver<(Confirm, Waiter)>) {
+    let mut queue = Queue { ready: VecDeque::new(), held: HashMap::new() };
+    let mut starting = pin!(Fuse::terminated());
     let mut in_flight = FuturesOrdered::new();
     loop {
+        if starting.is_terminated()
+            && let Some((batch, waiter)) = queue.ready.pop_front()
+        {
+            starting.set(start(context.broker, &*link, batch, waiter).fuse());
+        }
         tokio::select! {
-            Some((confirm, waiter)) = confirms.recv() => in_flight.push_back(wait(context.broker, confirm, waiter)),
-            Some((result, waiter)) = in_flight.next() => complete(&context, result, waiter),
+            biased;
+            started = &mut starting, if !starting.is_terminated() => in_flight.push_back(wait(&context, started)),
+            Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
+            Some(job) = jobs.recv() => queue.push(job),
             else => return,
         }
     }
 }
 
-async fn wait(broker: &'static str, confirm: Confirm, waiter: Waiter) -> (Result<(), ProviderError>, Waiter) {
-    match timeout_at(waiter.deadline, confirm).await {
-        Ok(result) => (result, waiter),
-        Err(_) => (Err(timed_out(broker, &waiter.destination)), waiter),
-    }
+/// A batch that later ones can no longer overtake.
+struct Started {
+    confirm: Confirm,
+    deadline: Instant,
+    waiter: Waiter,
 }
 
-fn complete(context: &Context, result: Result<(), ProviderError>, waiter: Waiter) {
+async fn start<L: Link>(broker: &'static str, link: &L, batch: Batch<L::Record>, waiter: Waiter) -> Started {
+    let deadline = batch.deadline + GRACE_PERIOD;
+    let confirm: Confirm = match timeout_at(deadline, link.publish(batch)).await {
+        Ok(Ok(confirm)) => confirm,
+        Ok(Err(error)) => Box::pin(ready(Err(error))),
+        Err(_) => Box::pin(ready(Err(timed_out(broker, &waiter.destination)))),
+    };
+    Started { confirm, deadline, waiter }
+}
+
+async fn wait(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
+    let Started { confirm, deadline, waiter } = started;
+    let result = match timeout_at(deadline, confirm).await {
+        Ok(result) => result,
+        Err(_) => Err(timed_out(context.broker, &waiter.destination)),
+    };
     if let Err(error) = &result {
         context.observe(error);
     }
-    (waiter.on_result)(result);
+    (waiter, result)
 }
 
 fn timed_out(broker: &str, destination: &Destination) -> ProviderError {
+    let reason =
+        format!("{broker} did not confirm the message within the send timeout, but may still deliver it");
+    exhausted(destination, reason)
+}
+
+fn exhausted(destination: &Destination, reason: String) -> ProviderError {
     ProviderError::ResourceExhausted {
         message_id: "a message".to_owned(),
         destination: destination.to_string(),
-        reason: format!(
-            "{broker} did not confirm the message within the send timeout, but may still deliver it"
-        ),
+        reason,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn serial_producer_waits_for_its_batch_and_sends_nothing_more_to_a_blocked_destination() {
+        let mut queue = Queue { ready: VecDeque::new(), held: HashMap::new() };
+        for (producer, text) in [(1, "a1"), (1, "a2"), (1, "b1"), (2, "a3")] {
+            let waiter = Waiter {
+                destination: Destination::queue(&text[..1]).unwrap(),
+                serial_producer: Some(ProducerId(producer)),
+                on_result: Box::new(|result| assert!(result.unwrap_err().is_full())),
+            };
+            queue.push(Job { records: vec![text], timeout: MIN_TIMEOUT, is_transaction: false, waiter });
+        }
+        let (_, first) = queue.ready.pop_front().unwrap();
+        let error = timed_out("Test", &first.destination);
+        queue.complete(first, Err(error));
+        assert_eq!(Vec::from_iter(queue.ready.iter().map(|(batch, _)| batch.records[0])), ["a3", "b1"]);
     }
 }

@@ -371,7 +371,7 @@ impl<L: Link> Task<L> {
         let letter = dead_letter::build(source, message, cause, entry.attempts.failures());
         let encoded = letter.and_then(|(destination, letter)| {
             let record = link.encode_dead_letter(&destination, &letter, &entry.incoming.tag)?;
-            Ok(Outgoing { record, destination })
+            Ok(Outgoing { record, destination, serial_producer: None })
         });
         let (confirmer, receipt) = Receipt::pending();
         match encoded {

@@ -6,6 +6,7 @@ use async_nats::jetstream::consumer::pull;
 use corriere_core::provider::LagGauge;
 use corriere_core::{Message, Schedule};
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 
 use crate::server::Nats;
 use crate::support::{
@@ -65,9 +66,15 @@ async fn deleted_stream_is_created_again_and_ends_the_connections_of_its_consume
     send(&session, "q", &Message::text("deleted")).await.unwrap();
     let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
     native(&nats).await.delete_stream("corriere-queue-q").await.unwrap();
-    send(&session, "q", &Message::text("kept")).await.unwrap();
+    // The first send has to be repeated, and the others must not overtake it.
+    let texts = ["a", "b", "c", "d", "e"];
+    let messages = texts.map(Message::text);
+    try_join_all(messages.iter().map(|message| send(&session, "q", message))).await.unwrap();
     wait_until(async || consumer.receive().await.is_err()).await;
-    assert_eq!(next_text(&consume(&session, "q").await.unwrap()).await, "kept");
+    let consumer = consume(&session, "q").await.unwrap();
+    for text in texts {
+        assert_eq!(next_text(&consumer).await, text);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
