@@ -46,7 +46,7 @@ pub(super) struct Consumer<T> {
     prefetched: VecDeque<(u64, Entry<T>)>,
     prefetched_bytes: usize,
     /// The unsettled messages that the application has received, by delivery number.
-    delivered: BTreeMap<u64, Entry<T>>,
+    pub(super) delivered: BTreeMap<u64, Entry<T>>,
 }
 
 impl<T> Consumer<T> {
@@ -107,6 +107,11 @@ impl<T> Consumer<T> {
 
     pub(super) fn entries_mut(&mut self) -> impl Iterator<Item = &mut Entry<T>> {
         self.prefetched.iter_mut().map(|(_, entry)| entry).chain(self.delivered.values_mut())
+    }
+
+    fn suspects(&self, entry: &Entry<T>) -> bool {
+        let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
+        requeues > 0 && self.policy.is_exhausted(requeues)
     }
 
     fn mark_delivered(&mut self, last: u64) {
@@ -297,8 +302,7 @@ impl<T> Window<T> {
 
     /// Returns whether `entry` may crash the process, and the broker does not have the outcome of an earlier message.
     pub(super) fn must_wait_to_run_alone(&self, subscription: SubscriptionId, entry: &Entry<T>) -> bool {
-        let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
-        if requeues == 0 || !self.consumers[&subscription].policy.is_exhausted(requeues) {
+        if !self.consumers[&subscription].suspects(entry) {
             return false;
         }
         self.backlog.is_settling() || self.consumers.values().any(|consumer| consumer.unsettled() > 0)
@@ -324,8 +328,12 @@ impl<T> Window<T> {
             let cause = format!("the message was delivered {failures} times; it may crash its consumers");
             return self.backlog.reject(entry, Cause::failure(cause));
         }
-        if !self.has_removed_suspect && consumer.policy.is_exhausted(failures.saturating_sub(REQUEUE_MARGIN))
-        {
+        let crashes = match entry.incoming.crashes {
+            Some(crashes) => crashes,
+            None if self.has_removed_suspect => 0,
+            None => failures.saturating_sub(REQUEUE_MARGIN),
+        };
+        if consumer.policy.is_exhausted(crashes) {
             self.has_removed_suspect = true;
             let cause =
                 format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
@@ -334,6 +342,9 @@ impl<T> Window<T> {
         let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
         consumer.granted = consumer.granted.saturating_sub(1);
         consumer.last_number += 1;
+        if consumer.suspects(&entry) {
+            self.suspect = Some((subscription, consumer.last_number));
+        }
         self.dispatched.push(Dispatch {
             subscription,
             number: consumer.last_number,

@@ -27,9 +27,13 @@ pub struct Incoming<T> {
     /// message without delivering it. Default: 0.
     pub failures: u32,
     /// The broker's count of earlier deliveries, if it includes those that were only prefetched. They use up attempts,
-    /// but the message is still delivered. If they exceed the redelivery limit by 10, it is delivered alone. The first
-    /// message of a receiver whose requeues exceed the limit by 20 is dead-lettered. Default: 0.
+    /// but the message is still delivered. If they exceed the redelivery limit by 10, it is a *suspect*, and
+    /// is delivered alone. Default: 0.
     pub requeues: u32,
+    /// The number of processes that ended while this was their [`Window::running_suspect`]. If it exceeds the
+    /// redelivery limit, the message is dead-lettered. If the receiver does not count this, the kit dead-letters its
+    /// first message whose requeues exceed the limit by 20. Default: not counted.
+    pub crashes: Option<u32>,
     /// Whether to flag the message as redelivered even if both counts are 0. Default: `false`.
     pub is_redelivered: bool,
     /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
@@ -41,7 +45,15 @@ impl<T> Incoming<T> {
     /// Creates a first delivery without a key.
     #[must_use]
     pub fn new(tag: T, message: impl Into<Arc<Message>>) -> Self {
-        Self { tag, message: message.into(), failures: 0, requeues: 0, is_redelivered: false, key: None }
+        Self {
+            tag,
+            message: message.into(),
+            failures: 0,
+            requeues: 0,
+            crashes: None,
+            is_redelivered: false,
+            key: None,
+        }
     }
 
     /// Sets [`Self::key`] to the hash of `key`.
@@ -69,6 +81,8 @@ pub struct Window<T> {
     is_held_up: bool,
     /// Whether a message has been dead-lettered for its requeues. It explains those of the messages behind it.
     has_removed_suspect: bool,
+    /// The consumer and the delivery number of the latest suspect.
+    suspect: Option<(SubscriptionId, u64)>,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -84,6 +98,7 @@ impl<T> Window<T> {
             consumers: BTreeMap::new(),
             is_held_up: false,
             has_removed_suspect: false,
+            suspect: None,
             backlog: Backlog::new(),
             dispatched: Vec::new(),
         }
@@ -164,6 +179,15 @@ impl<T> Window<T> {
     pub fn tags(&self) -> impl Iterator<Item = &T> {
         let entries = self.backlog.entries().chain(self.consumers.values().flat_map(Consumer::entries));
         entries.filter(|entry| !entry.is_revoked).map(|entry| &entry.incoming.tag)
+    }
+
+    /// Returns the [suspect](Incoming::requeues) that the application has received and not settled. A listener starts
+    /// its handler only after the next [`adjust`](crate::Receiver::adjust), which can record the attempt.
+    #[must_use]
+    pub fn running_suspect(&self) -> Option<&T> {
+        let (subscription, number) = self.suspect?;
+        let entry = self.consumers.get(&subscription)?.delivered.get(&number)?;
+        Some(&entry.incoming.tag)
     }
 
     /// Takes back the matching messages that wait for a consumer, their key or a redelivery, so that another process

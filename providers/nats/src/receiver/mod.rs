@@ -1,5 +1,6 @@
 //! Receives from a JetStream consumer, or from the inbox of a temporary destination.
 
+mod crashes;
 mod inbox;
 mod pull;
 

@@ -16,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::Tag;
+use super::crashes::CrashCounts;
 use crate::connection::{Connection, RETRY_DELAY, request_number};
 use crate::consumers::{Consumer, INACTIVE_THRESHOLD};
 use crate::error::rejected;
@@ -40,6 +41,7 @@ const SUSPECT_REQUEUES: u32 = 10;
 pub(crate) struct PullReceiver {
     consumer: Consumer,
     config: Config,
+    crashes: CrashCounts,
     subscription: Subscription,
     pull_subject: Subject,
     /// The prefix of the pulls' reply subjects.
@@ -78,6 +80,7 @@ impl PullReceiver {
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
         let mut receiver = Self {
             pull_subject: format!("$JS.API.{}", consumer.operation("MSG.NEXT")).into(),
+            crashes: CrashCounts::new(consumer.clone(), &config),
             consumer,
             config,
             subscription: subscription.clone(),
@@ -121,6 +124,8 @@ impl PullReceiver {
     }
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        let suspect = window.running_suspect().map(|tag| tag.sequence);
+        self.crashes.set_running(suspect).await;
         if self.pull.remaining > 0 {
             return Ok(());
         }
@@ -167,7 +172,9 @@ impl PullReceiver {
 
     pub(super) async fn acknowledge_durably(&mut self, tag: Tag) -> Result<bool, ProviderError> {
         self.held.remove(&tag.sequence);
-        self.settle_and_wait(tag.ack_subject, AckKind::Ack).await
+        let is_confirmed = self.settle_and_wait(tag.ack_subject, AckKind::Ack).await?;
+        self.crashes.forget(tag.sequence).await;
+        Ok(is_confirmed)
     }
 
     /// Returns whether an open pull can take a message that another receiver could have.
@@ -207,6 +214,7 @@ impl PullReceiver {
             self.tasks.shutdown().await;
             self.consumer.delete().await
         } else {
+            self.crashes.set_running(None).await;
             self.release(unsettled).await?;
             if let Some(subject) = self.unconfirmed_ack.take() {
                 self.settle_and_wait(subject, AckKind::Ack).await?;
@@ -336,6 +344,7 @@ impl PullReceiver {
         let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, headers };
         let mut incoming = Incoming::new(tag, message);
         incoming.requeues = requeues;
+        incoming.crashes = Some(self.crashes.get(metadata.sequence));
         Ok(Some(incoming))
     }
 

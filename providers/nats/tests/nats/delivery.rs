@@ -7,6 +7,8 @@ use corriere_core::provider::LagGauge;
 use corriere_core::{Message, Schedule};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
+use tokio::runtime::Runtime;
+use tokio::task::spawn_blocking;
 
 use crate::server::Nats;
 use crate::support::{
@@ -141,4 +143,47 @@ async fn messages_of_a_crashed_process_come_first() {
     for text in ["a", "b", "c"] {
         assert_eq!(next_text(&consumer).await, text);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while_running_it() {
+    let nats = Nats::start(1, "");
+    let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
+    let session = connect(&url).await.unwrap();
+    for text in ["healthy", "crasher", "prefetched"] {
+        send(&session, "q", &Message::text(text)).await.unwrap();
+    }
+    let name = "corriere-queue-q";
+    let stream = native(&nats).await.get_stream(name).await.unwrap();
+    let config = pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
+    let restarting = or_timeout(stream.create_consumer(config)).await.unwrap();
+    let client = native(&nats).await.client();
+    for _ in 0..30 {
+        let batch = restarting.fetch().max_messages(3).messages().await.unwrap();
+        for message in or_timeout(batch.collect::<Vec<_>>()).await {
+            client.request(message.unwrap().reply.clone().unwrap(), "-NAK".into()).await.unwrap();
+        }
+    }
+
+    let process = Runtime::new().unwrap();
+    let running = process.spawn(async move {
+        let consumer = consume(&connect(&url).await.unwrap(), "q").await.unwrap();
+        let healthy = next(&consumer).await;
+        healthy.attempt_recorded().await;
+        healthy.acknowledge().await.unwrap();
+        let crasher = next(&consumer).await;
+        crasher.attempt_recorded().await;
+        (consumer, crasher)
+    });
+    let _unsettled = running.await.unwrap();
+    spawn_blocking(move || drop(process)).await.unwrap();
+
+    let consumer = consume(&session, "q").await.unwrap();
+    let letters = consume(&session, "DLQ.q").await.unwrap();
+    assert_eq!(next_text(&letters).await, "crasher");
+    assert_eq!(next_text(&consumer).await, "prefetched");
+    session.connection().close().await.unwrap();
+    let metadata = stream.consumer_info(name).await.unwrap().config.metadata;
+    assert!(!metadata.keys().any(|key| key.starts_with("corriere")), "{metadata:?}");
 }

@@ -1,0 +1,99 @@
+//! Counts the crashes that a message causes, in the metadata of its JetStream consumer.
+//!
+//! The delivery count of NATS cannot tell them from the restarts of processes that had only prefetched the message. A
+//! suspect's count therefore rises before its handler starts, and is removed if the process survives.
+
+use std::collections::HashMap;
+
+use async_nats::jetstream::consumer::Config;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use crate::consumers::Consumer;
+use crate::error::Failure;
+
+/// The start of a metadata key, which ends with the message's position in the stream.
+const KEY_PREFIX: &str = "corriere.crashes.";
+
+pub(super) struct CrashCounts {
+    consumer: Consumer,
+    /// The counts when the receiver opened, by position. That is recent enough, because each crash causes a restart.
+    counts: HashMap<u64, u32>,
+    running: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Increment,
+    Remove,
+}
+
+#[derive(Deserialize)]
+struct RawInfo {
+    config: RawConfig,
+}
+
+/// A consumer's configuration, including the settings that `async-nats` does not know.
+#[derive(Deserialize, Serialize)]
+struct RawConfig {
+    #[serde(default)]
+    metadata: HashMap<String, String>,
+    #[serde(flatten)]
+    settings: Map<String, Value>,
+}
+
+impl CrashCounts {
+    pub(super) fn new(consumer: Consumer, config: &Config) -> Self {
+        let counts = config.metadata.iter().filter_map(|(key, count)| {
+            Some((key.strip_prefix(KEY_PREFIX)?.parse::<u64>().ok()?, count.parse::<u32>().ok()?))
+        });
+        Self { consumer, counts: counts.collect(), running: None }
+    }
+
+    pub(super) fn get(&self, position: u64) -> u32 {
+        self.counts.get(&position).copied().unwrap_or(0)
+    }
+
+    /// Records which suspect a crash would now count against.
+    pub(super) async fn set_running(&mut self, position: Option<u64>) {
+        if self.running == position {
+            return;
+        }
+        if let Some(survived) = self.running {
+            self.counts.remove(&survived);
+            self.store(survived, Change::Remove).await;
+        }
+        if let Some(position) = position {
+            self.store(position, Change::Increment).await;
+        }
+        self.running = position;
+    }
+
+    /// Removes the count of an acknowledged message.
+    pub(super) async fn forget(&mut self, position: u64) {
+        if self.counts.remove(&position).is_some() {
+            self.store(position, Change::Remove).await;
+        }
+    }
+
+    async fn store(&self, position: u64, change: Change) {
+        if let Err(failure) = Box::pin(self.try_store(position, change)).await {
+            tracing::warn!(consumer = self.consumer.name, position, %failure, "cannot store the crash count of a message");
+        }
+    }
+
+    /// NATS has no conditional update, so a process that writes at the same moment can undo this change.
+    async fn try_store(&self, position: u64, change: Change) -> Result<(), Failure> {
+        let Consumer { connection, stream, .. } = &self.consumer;
+        let mut config = connection.call::<RawInfo>(&self.consumer.operation("INFO"), None).await?.config;
+        let key = format!("{KEY_PREFIX}{position}");
+        let count: u32 = config.metadata.remove(&key).and_then(|count| count.parse().ok()).unwrap_or(0);
+        if matches!(change, Change::Increment) {
+            config.metadata.insert(key, count.saturating_add(1).to_string());
+        }
+        let request = json!({ "stream_name": stream, "action": "update", "config": config });
+        connection.call::<IgnoredAny>(&self.consumer.operation("CREATE"), Some(request)).await?;
+        Ok(())
+    }
+}
