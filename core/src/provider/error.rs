@@ -74,6 +74,16 @@ pub enum ProviderError {
         /// The URL format that the provider expects.
         expected: &'static str,
     },
+    /// The provider does not know an option of the broker URL, or does not accept its value.
+    #[error("invalid option `{option}` in broker URL `{url}`: {reason}")]
+    InvalidOption {
+        /// The URL, without its options.
+        url: String,
+        /// The name of the option.
+        option: String,
+        /// What the provider expects.
+        reason: String,
+    },
     /// No broker could be reached at the URL.
     #[error("cannot connect to broker at `{url}`: {reason}")]
     Unreachable {

@@ -111,7 +111,11 @@ impl Settings {
         };
         for (option, value) in &options {
             if let Err(reason) = settings.set(option.strip_prefix("kafka.").unwrap_or(option), value) {
-                return Err(settings.unreachable(format!("invalid option `{option}`: {reason}")));
+                return Err(ProviderError::InvalidOption {
+                    url: settings.url,
+                    option: option.clone(),
+                    reason,
+                });
             }
         }
         Ok(settings)
@@ -260,7 +264,7 @@ mod tests {
             ("//k?kafka.ssl.key.pasword=secret", "No such configuration property"),
             ("//k?kafka.enable.auto.commit=true", "requires `false`"),
             ("//k?kafka.auto.offset.reset=latest", "use `kafka.start`"),
-            ("//k?kafka.start=yesterday", "`kafka.start`: expected `earliest`"),
+            ("//k?kafka.start=yesterday", "`kafka.start` in broker URL `kafka://k`: expected `earliest`"),
         ] {
             let error = Settings::parse(SCHEME, address).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");

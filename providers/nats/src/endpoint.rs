@@ -56,8 +56,8 @@ impl Endpoint {
         };
         for (name, value) in options {
             if let Err(expected) = endpoint.set_option(&name, &value) {
-                // The value of an unknown option may be a secret.
-                return Err(ProviderError::Address { url: format!("{}?{name}=...", endpoint.url), expected });
+                let reason = format!("expected {expected}");
+                return Err(ProviderError::InvalidOption { url: endpoint.url, option: name, reason });
             }
         }
         Ok(endpoint)
