@@ -9,8 +9,19 @@ use serde::Deserialize;
 /// The result field that rows and charts show by default.
 pub(crate) const THROUGHPUT: &str = "msgs_per_s";
 /// The words that mark a command as a measurement of another broker or client.
-const PEERS: &[&str] =
-    &["activemq", "kafka", "kafka-keys", "mosquitto", "nats", "rabbitmq", "ramqp", "ruststream", "spring"];
+const PEERS: &[&str] = &[
+    "activemq",
+    "kafka",
+    "kafka-backlog",
+    "kafka-keys",
+    "mosquitto",
+    "nats",
+    "nats-backlog",
+    "rabbitmq",
+    "ramqp",
+    "ruststream",
+    "spring",
+];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

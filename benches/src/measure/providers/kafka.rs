@@ -5,25 +5,24 @@
 mod fixture;
 
 use std::path::Path;
-use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use corriere::prelude::*;
-use futures_util::future::try_join_all;
 use rdkafka::consumer::{Consumer, StreamConsumer};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Message as _};
 use serde_json::{Value, json};
 
 use self::fixture::Kafka;
-use crate::driver::{self, Meter, Producer, Shape, Stamp};
+use super::backlog::Backlog;
+use crate::driver::{self, Meter, Order, Producer, Shape, Stamp};
 use crate::measure::framework;
 use crate::measure::options::Load;
 use crate::measure::rabbitmq::fixture::free_port;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
-const KEYS: u32 = 1_000;
+const BACKLOG_MESSAGES: u32 = 200_000;
 const HANDLER_TIME: Duration = Duration::from_millis(10);
 const MESSAGES_PER_WORKER: u32 = 300;
 
@@ -46,29 +45,43 @@ async fn hand_written_loop(shape: &Shape, kafka: &Kafka, topic: &'static str) ->
         .set("enable.idempotence", "true")
         .set("linger.ms", "0")
         .create()?;
+    let senders = (0..shape.producers).map(|_| Sender { producer: producer.clone(), topic, meter }).collect();
+    let handle = move |payload: &[u8]| {
+        meter.record_text(str::from_utf8(payload)?);
+        anyhow::Ok(())
+    };
+    consume_during(kafka, topic, handle, driver::run(shape, meter, senders)).await
+}
+
+async fn consume_during<T>(
+    kafka: &Kafka,
+    topic: &str,
+    handle: impl Fn(&[u8]) -> Result<()> + Send + 'static,
+    measurement: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let consumer: StreamConsumer = ClientConfig::new()
         .set("bootstrap.servers", kafka.servers())
         .set("group.id", topic)
         .set("topic.metadata.refresh.interval.ms", "1000")
+        .set("fetch.queue.backoff.ms", "10")
         .set("auto.offset.reset", "earliest")
         .set("enable.auto.offset.store", "false")
         .set("auto.commit.interval.ms", "100")
         .create()?;
     consumer.subscribe(&[topic])?;
-    let receiver = tokio::spawn(consume(consumer, meter));
-    let senders = (0..shape.producers).map(|_| Sender { producer: producer.clone(), topic, meter }).collect();
-    let result = driver::run(shape, meter, senders).await;
+    let receiver = tokio::spawn(consume(consumer, handle));
+    let result = measurement.await;
     receiver.abort();
     // The consumer must leave its group before the node stops.
     receiver.await.unwrap_or(Ok(()))?;
     result
 }
 
-async fn consume(consumer: StreamConsumer, meter: &Meter) -> Result<()> {
+async fn consume(consumer: StreamConsumer, handle: impl Fn(&[u8]) -> Result<()>) -> Result<()> {
     loop {
         // The topic is missing until the first send. The meter notices any error that loses a record.
         if let Ok(record) = consumer.recv().await {
-            meter.record_text(str::from_utf8(record.payload().unwrap_or_default())?);
+            handle(record.payload().unwrap_or_default())?;
             consumer.store_offset_from_message(&record)?;
         }
     }
@@ -89,6 +102,20 @@ impl Producer for Sender {
     }
 }
 
+pub(super) async fn measure_backlog(directory: &Path) -> Result<Value> {
+    let kafka = Kafka::start(1, directory, "");
+    drain_by_hand(&kafka, "warm-up", BACKLOG_MESSAGES / 4).await?;
+    let backlog = Backlog::fill(&kafka.url(), "listener", BACKLOG_MESSAGES, false).await?;
+    let listener = backlog.drain(backlog.listener("listener")).await?;
+    let by_hand = drain_by_hand(&kafka, "loop", BACKLOG_MESSAGES).await?;
+    Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
+}
+
+async fn drain_by_hand(kafka: &Kafka, topic: &'static str, messages: u32) -> Result<f64> {
+    let backlog = Backlog::fill(&kafka.url(), topic, messages, false).await?;
+    consume_during(kafka, topic, move |payload| backlog.record_json(payload), backlog.rate()).await
+}
+
 pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
     let kafka = Kafka::start(1, directory, "");
     let one = drain_keys(&kafka.url(), "one", 1).await?;
@@ -98,31 +125,12 @@ pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
 
 /// Fills a queue, and returns the rate at which `workers` drain it, from the first delivery to the last.
 async fn drain_keys(url: &str, queue: &'static str, workers: u32) -> Result<f64> {
-    let (meter, messages) = (Meter::leak(1_024, 0, 1), workers * MESSAGES_PER_WORKER);
-    let builder = || Application::builder().set("connection_factories.main.url", url);
-    let app = builder().listeners(Vec::<ListenerDef>::new()).start().await?;
-    let template = app.template()?;
-    let send_key = async |key: u32| {
-        for sequence in (key..messages).step_by(KEYS as usize) {
-            let text = Stamp { sequence, ..Stamp::default() }.to_text(&meter.padding);
-            template.to(queue).group(key.to_string()).convert_and_send(&text).await?;
-        }
-        anyhow::Ok(())
-    };
-    try_join_all((0..KEYS).map(&send_key)).await?;
-    app.stop().await;
-
-    let begin: &'static OnceLock<Instant> = Box::leak(Box::default());
-    let handler = async move |text: String| {
-        begin.get_or_init(Instant::now);
+    let backlog = Backlog::fill(url, queue, workers * MESSAGES_PER_WORKER, true).await?;
+    let handler = async move |order: Order| {
+        backlog.record(&order);
         tokio::time::sleep(HANDLER_TIME).await;
-        meter.record_text(&text);
     };
     let listener =
         ListenerDef::new("keys", handler).queue(queue).set("concurrency", format!("{workers}-{workers}"));
-    let app = builder().listeners([listener]).start().await?;
-    let (_, end) = meter.wait_for(&[messages]).await?;
-    app.stop().await;
-    let elapsed = end - *begin.get().context("no message arrived")?;
-    Ok((f64::from(messages) / elapsed.as_secs_f64()).round())
+    backlog.drain(listener).await
 }

@@ -1,5 +1,6 @@
 //! Compares the framework on Kafka and NATS with hand-written loops on the same clients.
 
+mod backlog;
 mod kafka;
 mod nats;
 
@@ -15,10 +16,14 @@ use super::options::Load;
 pub(crate) enum Scenario {
     /// Measure a template and a listener on Kafka, and an `rdkafka` loop.
     Kafka(Load),
+    /// Measure how fast a listener and an `rdkafka` loop drain a topic.
+    KafkaBacklog,
     /// Measure 64 workers and 1 worker on one Kafka partition, with 1,000 keys and a 10 ms handler.
     KafkaKeys,
     /// Measure a template and a listener on NATS, and an `async-nats` loop.
     Nats(Load),
+    /// Measure how fast a listener and an `async-nats` loop drain a stream.
+    NatsBacklog,
 }
 
 impl Scenario {
@@ -31,8 +36,10 @@ impl Scenario {
         }
         match self {
             Self::Kafka(load) => Box::pin(kafka::measure(load, directory)).await,
+            Self::KafkaBacklog => Box::pin(kafka::measure_backlog(directory)).await,
             Self::KafkaKeys => Box::pin(kafka::measure_keys(directory)).await,
             Self::Nats(load) => Box::pin(nats::measure(load, directory)).await,
+            Self::NatsBacklog => Box::pin(nats::measure_backlog(directory)).await,
         }
     }
 }

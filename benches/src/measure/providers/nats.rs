@@ -1,15 +1,16 @@
-//! Measures the NATS provider on one server that fsyncs each message.
+//! Measures the NATS provider on one server.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
-use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::{self, stream};
 use futures_util::TryStreamExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::backlog::Backlog;
 use crate::driver::{self, Meter, Producer, Shape, Stamp};
 use crate::measure::framework;
 use crate::measure::options::Load;
@@ -17,6 +18,7 @@ use crate::measure::programs::Server;
 
 /// The name of the loop's stream, subject and consumer.
 const NAME: &str = "loop";
+const BACKLOG_MESSAGES: u32 = 50_000;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let server = Server::start_nats(1, true, directory)?.remove(0);
@@ -28,10 +30,25 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     Ok(result)
 }
 
-async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
-    let meter = Meter::leak(shape.payload, shape.window, 1);
+pub(super) async fn measure_backlog(directory: &Path) -> Result<Value> {
+    // An fsync for each acknowledgement would hide the cost of the client.
+    let server = Server::start_nats(1, false, directory)?.remove(0);
+    let backlog = Backlog::fill(&server.url, "listener", BACKLOG_MESSAGES, false).await?;
+    let listener = backlog.drain(backlog.listener("listener")).await?;
+
+    let consumer = Box::pin(create_consumer(&server.url)).await?;
+    let backlog = Backlog::fill(&server.url, NAME, BACKLOG_MESSAGES, false).await?;
+    let receiver =
+        tokio::spawn(consume(consumer.messages().await?, move |payload| backlog.record_json(payload)));
+    let by_hand = tokio::select! {
+        rate = backlog.rate() => rate?,
+        failure = receiver => return failure?,
+    };
+    Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
+}
+
+async fn create_consumer(url: &str) -> Result<PullConsumer> {
     let receiving = jetstream::new(async_nats::connect(url).await?);
-    let sending = jetstream::new(async_nats::connect(url).await?);
     let stream = stream::Config {
         name: NAME.to_owned(),
         retention: stream::RetentionPolicy::WorkQueue,
@@ -39,8 +56,17 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
     };
     let consumer =
         pull::Config { durable_name: Some(NAME.to_owned()), max_ack_pending: -1, ..pull::Config::default() };
-    let consumer = receiving.create_stream(stream).await?.create_consumer(consumer).await?;
-    let receiver = tokio::spawn(consume(consumer.messages().await?, meter));
+    Ok(receiving.create_stream(stream).await?.create_consumer(consumer).await?)
+}
+
+async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
+    let meter = Meter::leak(shape.payload, shape.window, 1);
+    let consumer = Box::pin(create_consumer(url)).await?;
+    let receiver = tokio::spawn(consume(consumer.messages().await?, move |payload| {
+        meter.record_text(str::from_utf8(payload)?);
+        Ok(())
+    }));
+    let sending = jetstream::new(async_nats::connect(url).await?);
     let senders = (0..shape.producers)
         .map(|id| Sender { context: sending.clone(), meter, id: id.to_string(), sent: 0 })
         .collect();
@@ -50,9 +76,9 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
     }
 }
 
-async fn consume(mut messages: pull::Stream, meter: &Meter) -> Result<Value> {
+async fn consume(mut messages: pull::Stream, handle: impl Fn(&[u8]) -> Result<()>) -> Result<Value> {
     while let Some(message) = messages.try_next().await? {
-        meter.record_text(str::from_utf8(&message.payload)?);
+        handle(&message.payload)?;
         message.ack().await.map_err(|error| anyhow!(error))?;
     }
     Err(anyhow!("NATS ended the consumer"))
