@@ -91,13 +91,15 @@ pub fn decode<'a>(
         }
         let (name, value) = match (str::from_utf8(bytes), types.get(name)) {
             (Err(_), _) => (Cow::Borrowed(name), Value::Bytes(Bytes::copy_from_slice(bytes))),
+            // Most headers end here, without the allocation of a value.
+            (Ok(text), None) if set_jms_header(&mut jms_headers, name, text).is_some() => continue,
             (Ok(text), None) => (Cow::Borrowed(name), Value::from(text)),
             (Ok(text), Some(type_name)) => (
                 percent_decode_str(name).decode_utf8_lossy(),
                 parse_value(type_name, text).unwrap_or_else(|| Value::from(text)),
             ),
         };
-        if set_jms_header(&mut jms_headers, &name, &value).is_none() {
+        if value.as_str().and_then(|text| set_jms_header(&mut jms_headers, &name, text)).is_none() {
             properties.set_unchecked(&*name, value);
         }
     }
@@ -109,13 +111,20 @@ pub fn decode<'a>(
         }
     }
 
-    let media = properties.get(Properties::CONTENT_TYPE).and_then(Value::as_str).unwrap_or_default();
-    let is_text = media.starts_with("text/") || media.contains("json") || media.contains("xml");
-    let body_type = find(BODY_TYPE).unwrap_or(if is_text { "text" } else { "bytes" });
+    let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(&properties));
     let mut message = Message::new(decode_body(body_type, &payload).unwrap_or_else(|| Body::bytes(payload)));
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
     message
+}
+
+fn guess_body_type(properties: &Properties) -> &'static str {
+    let media = properties.get(Properties::CONTENT_TYPE).and_then(Value::as_str).unwrap_or_default();
+    if media.starts_with("text/") || media.contains("json") || media.contains("xml") {
+        "text"
+    } else {
+        "bytes"
+    }
 }
 
 #[derive(Default)]
@@ -167,19 +176,18 @@ impl HeaderWriter {
     }
 }
 
-/// Returns `None` if `name` is not a JMS header, or if `value` is not valid for it.
-fn set_jms_header(headers: &mut Headers, name: &str, value: &Value) -> Option<()> {
-    let Value::String(text) = value else { return None };
+/// Returns `None` if `name` is not a JMS header, or if `text` is not valid for it.
+fn set_jms_header(headers: &mut Headers, name: &str, text: &str) -> Option<()> {
     match name {
         MESSAGE_ID => headers.message_id = Some(text.parse().ok()?),
-        PRESERVED_ID => headers.preserved_id = Some(text.clone()),
-        CORRELATION_ID => headers.correlation_id = Some(text.clone()),
-        MESSAGE_TYPE => headers.message_type = Some(text.clone()),
+        PRESERVED_ID => headers.preserved_id = Some(text.into()),
+        CORRELATION_ID => headers.correlation_id = Some(text.into()),
+        MESSAGE_TYPE => headers.message_type = Some(text.into()),
         REPLY_TO => headers.reply_to = Some(text.parse().ok()?),
         TIMESTAMP => headers.timestamp = Timestamp(text.parse().ok()?),
         EXPIRATION => headers.expiration = Some(Timestamp(text.parse().ok()?)),
         PRIORITY => headers.priority = Priority::new(text.parse().ok()?).ok()?,
-        DELIVERY_MODE if &**text == NON_PERSISTENT => headers.delivery_mode = DeliveryMode::NonPersistent,
+        DELIVERY_MODE if text == NON_PERSISTENT => headers.delivery_mode = DeliveryMode::NonPersistent,
         _ => return None,
     }
     Some(())
