@@ -161,8 +161,10 @@ impl FromStr for MessageId {
         let parts = text.rsplit_once(':').and_then(|(producer, sequence)| {
             producer.strip_prefix("ID:").filter(|rest| !rest.is_empty())?;
             // Reject non-canonical numbers such as `007`, which would not round-trip.
-            let number = sequence.parse::<u64>().ok().filter(|number| number.to_string() == sequence)?;
-            Some(Self { producer: producer.into(), sequence: number })
+            if sequence.starts_with(['+', '0']) && sequence != "0" {
+                return None;
+            }
+            Some(Self { producer: producer.into(), sequence: sequence.parse().ok()? })
         });
         parts.ok_or_else(|| MessageIdError { text: sanitize(text) })
     }
