@@ -274,23 +274,13 @@ pub(crate) struct Will {
     /// The last message that was routed before the first attempt to publish the will.
     pub(crate) follows: Option<StoredId>,
     pub(crate) charge: Option<Charge>,
-    pub(crate) has_fact: bool,
     /// What the fact takes of a nearly full store.
     pub(crate) debit: Option<Arc<Debit>>,
 }
 
 impl Will {
     pub(crate) fn new(message: Message, delay_millis: u64) -> Self {
-        Self {
-            message,
-            mailbox: 0,
-            delay_millis,
-            due: None,
-            follows: None,
-            charge: None,
-            has_fact: true,
-            debit: None,
-        }
+        Self { message, mailbox: 0, delay_millis, due: None, follows: None, charge: None, debit: None }
     }
 
     pub(crate) fn to_fact(&self, number: u64) -> Option<StoreOperation> {

@@ -756,14 +756,17 @@ fn full_store_delays_wills_and_refuses_only_large_ones() {
 }
 
 #[test]
-fn facts_of_small_wills_stay_within_a_share_of_the_store_and_block_no_send() {
+fn will_beyond_its_share_of_the_store_is_stored_or_refused_and_blocks_no_send() {
     let mut harness = Harness::new();
     harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
-    for n in 1..=3 {
-        let will = Some(Arc::new(with_body(message(&topic("wills"), n), 2_000)));
-        open(&mut harness, &format!("device-{n}"), OpenMailbox { will, ..durable() });
+    for (n, size, is_accepted) in [(1, 2_800, true), (2, 2_800, false), (3, 100, true)] {
+        let will = Some(Arc::new(with_body(message(&topic("wills"), n), size)));
+        let connection = harness.connect_as(Some(&format!("device-{n}")));
+        let outcome =
+            harness.call(connection, command(MailboxCommand::Open(OpenMailbox { will, ..durable() })));
+        assert_eq!(outcome.is_ok(), is_accepted, "{outcome:?}");
     }
-    assert_eq!(facts(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 1);
+    assert_eq!(facts(&harness).iter().filter(|it| it.key.starts_with("will ")).count(), 2);
     let sender = harness.connect();
     let request = harness.send(sender, with_body(persistent_retained("a", 4), 15_000));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));

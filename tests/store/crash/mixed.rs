@@ -363,7 +363,7 @@ impl History {
     }
 
     fn connect_device(&mut self, user: &str) {
-        // A will survives a crash only if it fits the share for wills.
+        // A full store refuses a large will.
         self.free_store();
         let route: Route = ("topic://t.b", &[Reader::DurableRed, Reader::Mailbox]);
         let (number, will) = self.single_message(route, Outcome::Confirmed);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use corriere_core::message::RETAIN;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
-use corriere_core::{Destination, DiscardReason, Message, Timestamp};
+use corriere_core::{DiscardReason, Message, Timestamp};
 use corriere_store::EnqueueReason;
 
 use super::routing::{check_sendable, no_destination};
@@ -22,17 +22,18 @@ use crate::machine::errors::Expected;
 use crate::machine::facts::FactKey;
 use crate::machine::footprint::weight;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION};
-use crate::machine::mailboxes::{self, MailboxWrite, Will};
+use crate::machine::mailboxes::{MailboxWrite, Will};
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
 use crate::machine::timers::{MailboxTimer, Timer};
-use crate::machine::warnings::WarningKind;
 
 /// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// About how many times its size a fact reserves in the journal's checkpoint.
 const FACT_SPACE_FACTOR: u64 = 6;
+/// The size of a will that even a full store accepts, like a session, so that devices can connect and drain the store.
+const SMALL_WILL_BYTES: usize = 768;
 
 impl Machine {
     /// Validates and charges the will of `connection`. The caller must set its mailbox.
@@ -61,50 +62,33 @@ impl Machine {
         let mut will = Will::new(message.clone(), milliseconds(delay));
         will.charge = charge;
         job::set_owner(&mut will.message, self.schedule_owner(connection));
-        self.reserve_will_fact(connection, destination, &mut will)?;
+        self.reserve_will_fact(connection, &mut will)?;
         Ok(will)
     }
 
-    /// Charges the fact of `will` to a nearly full store. Beyond the share, a small will stays in memory, because
-    /// devices must be able to connect and drain the store.
-    fn reserve_will_fact(
-        &mut self,
-        connection: ConnectionKey,
-        destination: &Destination,
-        will: &mut Will,
-    ) -> Result<(), ProviderError> {
-        // Wills have a share of their own, or those of connected devices would block their user's sends.
-        let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
+    /// Charges the fact of `will` to a nearly full store, or fails if it does not fit.
+    fn reserve_will_fact(&mut self, connection: ConnectionKey, will: &mut Will) -> Result<(), ProviderError> {
         let size = will.message.size();
-        let bytes = size as u64 * FACT_SPACE_FACTOR;
-        let is_small = weight(size) == 1;
-        // A full store still accepts facts.
-        let is_accepted = is_small || self.admission.store_full_reason().is_none();
-        if is_accepted && bytes <= self.store_account.remaining(&payer) {
-            if self.store_account.share().is_some() {
-                will.debit = Some(self.store_account.debit(&payer, bytes));
-            }
+        if size <= SMALL_WILL_BYTES {
             return Ok(());
         }
-        let reason = format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
-        if !is_small {
+        // Wills have a share of their own, or those of connected devices would block their user's sends.
+        let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
+        let bytes = size as u64 * FACT_SPACE_FACTOR;
+        if self.admission.store_full_reason().is_some() || bytes > self.store_account.remaining(&payer) {
+            let reason =
+                format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
             return Err(ProviderError::QuotaExceeded { reason });
         }
-        will.has_fact = false;
-        // All devices share one warning, because each can have a topic of its own.
-        if let Some(topic) = mailboxes::common_topic()
-            && self.warnings.is_due(&topic, WarningKind::Full, self.context.now())
-        {
-            self.warn(destination.clone(), None, format!("{reason}; a restart would lose it"));
+        if self.store_account.share().is_some() {
+            will.debit = Some(self.store_account.debit(&payer, bytes));
         }
         Ok(())
     }
 
     pub(super) fn add_will(&mut self, will: Will) -> u64 {
         let number = self.mailboxes.next_number();
-        if will.has_fact
-            && let Some(fact) = will.to_fact(number).expected()
-        {
+        if let Some(fact) = will.to_fact(number).expected() {
             self.writes.push(fact);
         }
         self.mailboxes.insert_will(number, will);
