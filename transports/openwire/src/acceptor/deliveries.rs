@@ -4,6 +4,7 @@
 //! left to the writer task.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
@@ -19,10 +20,10 @@ use super::unacked::UnackedDeliveries;
 use super::undeliverable_log::UndeliverableLog;
 use super::write_backlog::{ITEM_BYTES, WriteBacklog};
 use crate::codec::Structure;
-use crate::codec::conversion::ConversionError;
+use crate::codec::conversion::Envelope;
 use crate::codec::structures as wire;
 use crate::dialect::Dialect;
-use crate::link::{Outbox, OutboxItem};
+use crate::link::{CommandWriter, Outbox, OutboxItem};
 
 /// An item that is queued to be written to the client's socket.
 #[derive(Debug)]
@@ -413,29 +414,38 @@ impl DeliverySink for Deliveries {
 }
 
 impl Delivery {
-    /// Converts the delivery into a `MessageDispatch`. For a Corriere client, the command also carries the
+    /// Encodes the delivery as a `MessageDispatch`. For a Corriere client, the command also carries the
     /// subscription epoch, and says whether this is the last attempt.
-    pub(super) fn to_structure(&self, dialect: Dialect) -> Result<Structure, ConversionError> {
+    pub(super) fn encode(&self, dialect: Dialect, writer: &mut CommandWriter) -> Result<(), Box<dyn Error>> {
         let Dispatch { message, delivery_count, epoch, is_last_attempt, .. } = &self.dispatch;
-        let redeliveries = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
-        let mut message = wire::Message::for_peer(message, dialect.keeps_amqp_sections())?;
-        if dialect.has_cpp_values() {
-            cpp_values::translate(&mut message, Direction::ToCpp);
-        }
-        message.redelivery_counter = redeliveries;
-        message.droppable = *is_last_attempt && dialect.has_broker_redelivery();
-        message.original_destination = self.dispatch.message.previous_destination().as_ref().map(Into::into);
-        if let Some(id) = &mut message.message_id {
-            id.broker_sequence_id = self.sequence;
-        }
-        let dispatch = wire::MessageDispatch {
-            command_id: if dialect.has_broker_redelivery() { epoch.cast_signed() } else { 0 },
-            consumer_id: self.consumer.clone(),
-            destination: message.destination.clone(),
-            message: Some(message),
-            redelivery_counter: redeliveries,
-            ..wire::MessageDispatch::default()
+        let command_id = if dialect.has_broker_redelivery() { epoch.cast_signed() } else { 0 };
+        let envelope = Envelope {
+            original_destination: message.previous_destination(),
+            broker_sequence_id: self.sequence,
+            droppable: *is_last_attempt && dialect.has_broker_redelivery(),
+            keeps_amqp_sections: dialect.keeps_amqp_sections(),
+            ..Envelope::new(*delivery_count)
         };
-        Ok(dispatch.into())
+        if dialect.has_cpp_values() {
+            let mut message = wire::Message::with_envelope(message, &envelope)?;
+            cpp_values::translate(&mut message, Direction::ToCpp);
+            writer.put(&Structure::from(wire::MessageDispatch {
+                command_id,
+                response_required: false,
+                consumer_id: self.consumer.clone(),
+                destination: message.destination.clone(),
+                message: Some(Box::new(message)),
+                redelivery_counter: envelope.redelivery_counter,
+            }))?;
+        } else {
+            writer.format().encode_dispatch(
+                command_id,
+                &self.consumer,
+                message,
+                &envelope,
+                &mut writer.output,
+            )?;
+        }
+        Ok(())
     }
 }

@@ -44,15 +44,12 @@ impl WriteLoop {
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
                 Outgoing::Delivery(mut delivery) => {
                     shared.advisory_publisher.stamp(&mut delivery.dispatch.message);
-                    let written = match delivery.to_structure(dialect) {
-                        Ok(structure) => writer.put(&structure).map_err(|error| error.to_string()),
-                        Err(error) => Err(error.to_string()),
-                    };
+                    let written = delivery.encode(dialect, writer);
                     deliveries.on_dequeued(&delivery);
                     match written {
                         Ok(()) => deliveries.on_written(&delivery),
                         // The failure is specific to this message, so the connection stays usable.
-                        Err(reason) => deliveries.report_undeliverable(&delivery.dispatch, reason),
+                        Err(error) => deliveries.report_undeliverable(&delivery.dispatch, error.to_string()),
                     }
                 }
             }

@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::outgoing::Outgoing;
 use super::state::{Effects, State};
-use crate::codec::Structure;
 use crate::codec::negotiation::NegotiatedFormat;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
@@ -53,7 +53,7 @@ impl Shared {
 /// Aborting the task closes the socket.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    outbox: Arc<Outbox<Structure>>,
+    outbox: Arc<Outbox<Outgoing>>,
     link: Link,
     sink: Arc<dyn DeliverySink>,
 ) {
@@ -151,11 +151,11 @@ async fn close_timeout(shared: &Shared) -> LinkError {
 /// Returns the reason why the connection ended.
 async fn write_loop(
     shared: &Shared,
-    outbox: &Outbox<Structure>,
+    outbox: &Outbox<Outgoing>,
     mut writer: CommandWriter,
     keep_alive: Option<Duration>,
 ) -> LinkError {
-    let put = |structure, writer: &mut CommandWriter| encode(shared, &structure, writer);
+    let put = |command, writer: &mut CommandWriter| encode(shared, &command, writer);
     let written = match drain_outbox(outbox, &mut writer, keep_alive, put).await {
         Ok(()) => writer.shutdown().await,
         Err(error) => Err(error),
@@ -171,14 +171,14 @@ async fn write_loop(
 ///
 /// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This prevents an
 /// already queued commit from committing the transaction without the message.
-fn encode(shared: &Shared, structure: &Structure, writer: &mut CommandWriter) -> Result<(), LinkError> {
-    let Err(error) = writer.put(structure) else { return Ok(()) };
-    if matches!(structure, Structure::Message(it) if it.transaction_id.is_some() && !it.response_required) {
+fn encode(shared: &Shared, command: &Outgoing, writer: &mut CommandWriter) -> Result<(), LinkError> {
+    let Err(error) = command.encode(writer) else { return Ok(()) };
+    if matches!(command, Outgoing::Send(_, it) if it.transaction_id.is_some() && !it.response_required) {
         return Err(error.into());
     }
     let error =
         ProviderError::Remote { exception: ProviderError::CLIENT_SIDE.to_owned(), reason: error.to_string() };
-    shared.state().on_encode_error(structure, error);
+    shared.state().on_encode_error(command, error);
     shared.changed.notify_one();
     Ok(())
 }

@@ -49,6 +49,7 @@ mod incoming;
 mod io_task;
 #[cfg(test)]
 mod mock_broker;
+mod outgoing;
 mod prefetch_window;
 mod pull;
 mod responses;

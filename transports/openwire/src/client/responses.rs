@@ -5,9 +5,9 @@ use corriere_core::provider::{Confirmation, Confirmer, Event, ProviderError};
 
 use super::dispatch::round_trip_command;
 use super::error::{RequestContext, to_provider_error};
+use super::outgoing::Outgoing;
 use super::state::{PendingAction, PendingRequest, State, TransactedAcks};
 use super::subscription::Flow;
-use crate::codec::Structure;
 use crate::codec::structures::Throwable;
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl State {
     }
 
     /// Fails a command that could not be encoded.
-    pub(super) fn on_encode_error(&mut self, command: &Structure, error: ProviderError) {
+    pub(super) fn on_encode_error(&mut self, command: &Outgoing, error: ProviderError) {
         match command.command_id().and_then(|id| self.take_pending(id)) {
             Some(PendingRequest { confirmer, action, .. }) => self.complete(confirmer, action, Err(error)),
             None => self.effects.events.push(Event::CommandFailed { error }),

@@ -8,9 +8,9 @@ use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage}
 
 use super::commands::done;
 use super::error::RequestContext;
+use super::outgoing::Outgoing;
 use super::state::{PendingAction, State, not_found};
-use crate::codec::Structure;
-use crate::codec::structures::Message;
+use crate::codec::conversion::Envelope;
 
 /// The size in bytes of a window of transacted sends. Transacted sends are asynchronous, but the client waits
 /// for the response to the send that fills a window. This limits how much data the broker must buffer while
@@ -45,20 +45,17 @@ impl State {
         } else {
             (false, headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT))
         };
-        let mut wire_message =
-            Message::for_peer(&message, self.peer.dialect.keeps_amqp_sections()).map_err(|error| {
-                ProviderError::Remote {
-                    exception: ProviderError::CLIENT_SIDE.to_owned(),
-                    reason: error.to_string(),
-                }
-            })?;
-        wire_message.producer_id = Some(producer_id);
-        wire_message.transaction_id = transaction_id;
-        wire_message.response_required = response_required;
-        wire_message.droppable = must_not_block && self.peer.dialect.has_droppable_sends();
+        let envelope = Box::new(Envelope {
+            response_required,
+            producer_id: Some(producer_id),
+            transaction_id,
+            droppable: must_not_block && self.peer.dialect.has_droppable_sends(),
+            keeps_amqp_sections: self.peer.dialect.keeps_amqp_sections(),
+            ..Envelope::new(headers.delivery_count)
+        });
         if !response_required {
             self.has_unconfirmed_send |= transaction.is_none();
-            self.send_oneway(Structure::Message(wire_message));
+            self.send_oneway(Outgoing::Send(message, envelope));
             return Ok(done());
         }
         let context = RequestContext::Send {
@@ -72,7 +69,7 @@ impl State {
         } else {
             PendingAction::Confirm(Confirmation::Done)
         };
-        Ok(self.request(Structure::Message(wire_message), context, action))
+        Ok(self.request(Outgoing::Send(message, envelope), context, action))
     }
 
     /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its

@@ -14,8 +14,8 @@ use corriere_core::provider::{
 use tokio::time::Instant;
 
 use super::error::RequestContext;
+use super::outgoing::Outgoing;
 use super::subscription::Subscription;
-use crate::codec::Structure;
 use crate::codec::structures::{
     BrokerSubscriptionInfo, ConnectionId, ConsumerId, ProducerId as WireProducerId,
     SessionId as WireSessionId,
@@ -74,7 +74,7 @@ pub(super) struct State {
     pub(super) peer: Peer,
     /// A random number that distinguishes the ids of this connection's resends from those of earlier connections.
     pub(super) resend_salt: u64,
-    outbox: Arc<Outbox<Structure>>,
+    outbox: Arc<Outbox<Outgoing>>,
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
     pending: HashMap<i32, PendingRequest>,
@@ -171,7 +171,7 @@ impl Effects {
 }
 
 impl State {
-    pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Structure>>, last_command_id: i32) -> Self {
+    pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Outgoing>>, last_command_id: i32) -> Self {
         Self {
             peer,
             resend_salt: RandomState::new().hash_one(last_command_id),
@@ -194,41 +194,41 @@ impl State {
     }
 
     /// Sends a command without requesting a response from the broker.
-    pub(super) fn send_oneway(&mut self, structure: impl Into<Structure>) {
-        self.enqueue(structure.into());
+    pub(super) fn send_oneway(&mut self, command: impl Into<Outgoing>) {
+        self.enqueue(command.into());
     }
 
     /// Sends a command and returns a receipt that completes when the broker responds.
     pub(super) fn request(
         &mut self,
-        structure: impl Into<Structure>,
+        command: impl Into<Outgoing>,
         context: RequestContext,
         action: PendingAction,
     ) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
-        self.request_with(structure, Some(confirmer), context, action);
+        self.request_with(command, Some(confirmer), context, action);
         receipt
     }
 
     /// Sends a command that requires a response. The outcome is reported to `confirmer`, if there is one.
     pub(super) fn request_with(
         &mut self,
-        structure: impl Into<Structure>,
+        command: impl Into<Outgoing>,
         confirmer: Option<Confirmer>,
         context: RequestContext,
         action: PendingAction,
     ) {
-        let structure = structure.into();
-        debug_assert!(structure.response_required(), "{} must set response_required", structure.name());
-        let id = self.enqueue(structure);
+        let command = command.into();
+        debug_assert!(command.response_required(), "{command:?} must set response_required");
+        let id = self.enqueue(command);
         self.pending.insert(id, PendingRequest { confirmer, context, action });
     }
 
-    fn enqueue(&mut self, mut structure: Structure) -> i32 {
+    fn enqueue(&mut self, mut command: Outgoing) -> i32 {
         self.last_command_id = self.last_command_id.wrapping_add(1);
-        structure.set_command_id(self.last_command_id);
+        command.set_command_id(self.last_command_id);
         // A closed outbox drops the command. Its request fails when the connection terminates.
-        self.outbox.push(structure);
+        self.outbox.push(command);
         self.last_command_id
     }
 

@@ -160,6 +160,12 @@ impl EncodeError {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EncodeErrorKind {
+    /// A sequence number exceeds `i64::MAX`.
+    #[error("number {number} is out of range: expected 0 to 9223372036854775807")]
+    Number {
+        /// The sequence number.
+        number: u64,
+    },
     /// A string is too long for its 16-bit length prefix.
     #[error("string of {length} bytes exceeds the limit of 65,535")]
     Text {

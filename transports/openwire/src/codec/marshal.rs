@@ -17,8 +17,21 @@ impl WireFormat {
     /// # Errors
     /// Fails if a field cannot be encoded or the frame is too large. `target` is then left unchanged.
     pub fn encode(&self, structure: &Structure, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.encode_with(structure.name(), target, |writer| {
+            writer.u8(structure.data_type());
+            structure.write_fields(writer)
+        })
+    }
+
+    /// Like [`WireFormat::encode`], but calls `write` for the type code and the fields of the structure `name`.
+    pub(super) fn encode_with(
+        &self,
+        name: &'static str,
+        target: &mut Vec<u8>,
+        write: impl FnOnce(&mut Writer<'_>) -> Result<(), EncodeError>,
+    ) -> Result<(), EncodeError> {
         let start = target.len();
-        let result = self.append(structure, target).map_err(|error| error.within(structure.name()));
+        let result = self.append(target, write).map_err(|error| error.within(name));
         if result.is_err() {
             target.truncate(start);
         }
@@ -44,12 +57,14 @@ impl WireFormat {
         Ok(structure)
     }
 
-    fn append(&self, structure: &Structure, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+    fn append(
+        &self,
+        target: &mut Vec<u8>,
+        write: impl FnOnce(&mut Writer<'_>) -> Result<(), EncodeError>,
+    ) -> Result<(), EncodeError> {
         let start = target.len();
         target.extend_from_slice(&[0; 4]);
-        let mut writer = Writer::new(target, *self);
-        writer.u8(structure.data_type());
-        structure.write_fields(&mut writer)?;
+        write(&mut Writer::new(target, *self))?;
         let size = target.len() - start - 4;
         let maximum = self.maximum_frame_size.min(MAX_FRAME_BYTES);
         let prefix = match u32::try_from(size) {

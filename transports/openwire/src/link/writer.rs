@@ -38,6 +38,10 @@ impl CommandWriter {
         Self { socket: Writer::new(stream), output: Vec::new(), format: WireFormat::default() }
     }
 
+    pub(crate) fn format(&self) -> WireFormat {
+        self.format
+    }
+
     pub(crate) fn set_format(&mut self, format: WireFormat) {
         self.format = format;
     }

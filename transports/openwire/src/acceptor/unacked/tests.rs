@@ -290,7 +290,7 @@ fn lookup_of_a_non_activemq_message_id_works_without_the_text_view_field() {
     let mut message = Message::text("");
     message.headers_mut().message_id = Some(MessageId { producer: "ID:4711-18c2".into(), sequence: 7 });
     unacked.record(&Dispatch { message: Arc::new(message.clone()), ..dispatch(1, 1, 0) }, 1);
-    let wire_id = wire::MessageId::from_core(message.headers().message_id.as_ref().unwrap()).unwrap();
+    let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
     assert_eq!(unacked.number_of(&wire_id), Some(1));
     assert_eq!(unacked.number_of(&wire::MessageId { text_view: None, ..wire_id }), Some(1));
 }

@@ -10,8 +10,8 @@ use super::inflate::Inflater;
 use super::{ConversionError, ConversionLimits, copy_if_small, value};
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::format::WireFormat;
-use crate::codec::loose::{Reader, Writer};
-use crate::codec::primitive::{Primitive, PrimitiveLimits, PrimitiveMap, encode_map};
+use crate::codec::loose::{Field, Reader, Writer};
+use crate::codec::primitive::{Primitive, PrimitiveLimits, PrimitiveMap, write_map};
 use crate::codec::structures::{Message, MessageKind};
 
 /// Decodes the body of a wire message.
@@ -39,23 +39,35 @@ pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, 
     }
 }
 
-/// Encodes a body and returns the message kind and content.
-pub(super) fn write(body: &Body) -> Result<(MessageKind, Option<Bytes>), EncodeError> {
-    Ok(match body {
-        Body::Empty => (MessageKind::Plain, None),
-        Body::Text(text) => (MessageKind::Text, text.as_deref().map(write_text).transpose()?),
-        Body::Bytes(body) => (MessageKind::Bytes, non_empty(body.as_bytes())),
-        Body::Object(body) => (MessageKind::Object, non_empty(body.as_bytes())),
-        Body::Map(body) if body.is_empty() => (MessageKind::Map, None),
-        Body::Map(body) => {
+pub(super) fn kind(body: &Body) -> MessageKind {
+    match body {
+        Body::Empty => MessageKind::Plain,
+        Body::Text(_) => MessageKind::Text,
+        Body::Bytes(_) => MessageKind::Bytes,
+        Body::Object(_) => MessageKind::Object,
+        Body::Map(_) => MessageKind::Map,
+        Body::Stream(_) => MessageKind::Stream,
+    }
+}
+
+/// Writes the `content` field of a message.
+pub(super) fn write(body: &Body, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
+    match body {
+        Body::Text(Some(text)) => writer.byte_array(|writer| writer.long_text(text)),
+        Body::Bytes(body) => non_empty(body.as_bytes()).write(writer),
+        Body::Object(body) => non_empty(body.as_bytes()).write(writer),
+        Body::Map(body) if !body.is_empty() => {
             let entries = body.iter().map(|(name, entry)| (name, value::from_core(entry)));
-            (MessageKind::Map, Some(encode_map(body.len(), entries)?))
+            writer.byte_array(|writer| write_map(body.len(), entries, writer))
         }
         Body::Stream(body) => {
-            let items = Primitive::encode_all(body.iter().map(value::from_core))?;
-            (MessageKind::Stream, non_empty(&items))
+            non_empty(&Primitive::encode_all(body.iter().map(value::from_core))?).write(writer)
         }
-    })
+        Body::Empty | Body::Text(None) | Body::Map(_) => {
+            writer.null();
+            Ok(())
+        }
+    }
 }
 
 /// Returns the message's body bytes, decompressing them if necessary.
@@ -81,12 +93,6 @@ fn read_text(content: &Bytes) -> Result<Option<Arc<str>>, DecodeError> {
     };
     reader.finish()?;
     Ok(text)
-}
-
-fn write_text(text: &str) -> Result<Bytes, EncodeError> {
-    let mut content = Vec::with_capacity(text.len() + 4);
-    Writer::new(&mut content, WireFormat::default()).long_text(text)?;
-    Ok(content.into())
 }
 
 fn read_map(content: Option<&Bytes>, limits: ConversionLimits) -> Result<MapBody, ConversionError> {

@@ -68,4 +68,10 @@ pub enum ConversionError {
     /// The body cannot be encoded.
     #[error("cannot encode message body: {0}")]
     WriteBody(EncodeError),
+    /// A field of a core message cannot be encoded.
+    #[error("cannot encode message: {0}")]
+    Encode(EncodeError),
+    /// The encoding of a core message cannot be read back.
+    #[error("cannot decode message: {0}")]
+    Decode(DecodeError),
 }

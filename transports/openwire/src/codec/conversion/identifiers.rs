@@ -1,6 +1,5 @@
 //! Converts ids and destinations between their OpenWire and core forms.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use corriere_core::id::Xid;
@@ -14,9 +13,7 @@ use crate::codec::structures::{
 
 thread_local! {
     static CORE_PRODUCERS: ShardedMemo<ProducerId, Arc<str>> = const { ShardedMemo::new() };
-    static WIRE_PRODUCERS: ShardedMemo<Arc<str>, ProducerId> = const { ShardedMemo::new() };
     static CORE_DESTINATIONS: Memo<Destination, corriere_core::Destination> = const { Memo::new() };
-    static WIRE_DESTINATIONS: Memo<corriere_core::Destination, Destination> = const { Memo::new() };
 }
 
 impl MessageId {
@@ -40,35 +37,13 @@ impl MessageId {
         producer.map(|producer| corriere_core::MessageId { producer, sequence })
     }
 
-    /// Converts from a core message id. An id that is not in ActiveMQ's format is preserved as a string in
-    /// the `text_view` field. That field is lost on OpenWire version 9, which does not transmit it.
-    ///
-    /// # Errors
-    /// Returns [`ConversionError::Number`] if the sequence number exceeds `i64::MAX`.
-    pub fn from_core(id: &corriere_core::MessageId) -> Result<Self, ConversionError> {
-        let producer_sequence_id = i64::try_from(id.sequence)
-            .map_err(|_| ConversionError::Number { number: id.sequence.into(), object: "message" })?;
-        // The text ends with the session and producer numbers.
-        let digest = id.producer.as_bytes().last_chunk::<8>().map_or(0, |end| u64::from_be_bytes(*end));
-        let parsed = WIRE_PRODUCERS
-            .with(|memo| memo.shard(digest).get(&id.producer, id.producer.len(), || id.producer.parse()));
-        let (text_view, producer_id) = parsed.map_or_else(
-            |_| {
-                let connection_id = id.producer.clone();
-                (Some(id.to_string().into()), ProducerId { connection_id, ..ProducerId::default() })
-            },
-            |producer| (None, producer),
-        );
-        Ok(Self { text_view, producer_id: Some(producer_id), producer_sequence_id, broker_sequence_id: 0 })
-    }
-
     /// Returns the `JMSMessageID` if it differs from the id of the send.
     pub(super) fn preserved_id(&self) -> Option<Arc<str>> {
         (self.text_view.is_some() && self.text_view_as_id().is_none()).then(|| self.to_string().into())
     }
 
     /// Returns the id in `text_view` if the other fields do not identify the send: they are missing, or
-    /// [`MessageId::from_core`] has filled them with a producer that is not in ActiveMQ's format.
+    /// the encoder has filled them with a producer that is not in ActiveMQ's format.
     fn text_view_as_id(&self) -> Option<corriere_core::MessageId> {
         let text = self.text_view.as_deref()?;
         match &self.producer_id {
@@ -176,9 +151,6 @@ impl Destination {
 
 impl From<&corriere_core::Destination> for Destination {
     fn from(destination: &corriere_core::Destination) -> Self {
-        let convert = || Ok::<_, Infallible>(Self::new(destination.kind(), destination.name()));
-        let Ok(converted) =
-            WIRE_DESTINATIONS.with(|memo| memo.get(destination, destination.name().len(), convert));
-        converted
+        Self::new(destination.kind(), destination.name())
     }
 }

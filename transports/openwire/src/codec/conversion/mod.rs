@@ -45,6 +45,7 @@ mod value;
 
 pub use error::ConversionError;
 pub(crate) use inflate::Inflater;
+pub(crate) use outgoing::Envelope;
 pub use value::nested_value;
 
 use bytes::Bytes;

@@ -1,87 +1,275 @@
-//! Converts core messages to OpenWire messages.
+//! Encodes core messages as OpenWire messages.
+//!
+//! A message is written straight into the connection's output, so its text, properties and ids are copied only once.
+//! The fields are those of [`Message`] and [`MessageDispatch`], in the same order.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use corriere_core::advisory::Advisory;
-use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
-use corriere_core::{Properties, Timestamp, Value};
+use corriere_core::message::{FORWARDED_FROM, GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE, Headers};
+use corriere_core::{Timestamp, Value};
 
 use super::{AMQP_SECTIONS, ConversionError, USER_ID, advisory, body, value};
-use crate::codec::primitive::encode_map;
-use crate::codec::structures::{Destination, Message, MessageId};
+use crate::codec::error::{EncodeError, EncodeErrorKind};
+use crate::codec::format::WireFormat;
+use crate::codec::loose::{Described, Field, Reader, Writer};
+use crate::codec::primitive::write_map;
+use crate::codec::structures::{
+    ConsumerId, Destination, Message, MessageDispatch, MessageId, ProducerId, ProducerIdRef, Text,
+    TransactionId,
+};
+
+/// The fields of a [`Message`] that belong to one send or dispatch, and not to the core message.
+#[derive(Debug, Default)]
+pub(crate) struct Envelope {
+    pub(crate) command_id: i32,
+    pub(crate) response_required: bool,
+    /// Default: the producer in the message's id.
+    pub(crate) producer_id: Option<ProducerId>,
+    pub(crate) transaction_id: Option<TransactionId>,
+    pub(crate) original_destination: Option<corriere_core::Destination>,
+    pub(crate) broker_sequence_id: i64,
+    pub(crate) redelivery_counter: i32,
+    pub(crate) droppable: bool,
+    /// Whether the peer gets the original encoding of an AMQP message.
+    pub(crate) keeps_amqp_sections: bool,
+}
+
+impl Envelope {
+    /// Returns the default envelope of a message with this delivery count.
+    pub(crate) fn new(delivery_count: u32) -> Self {
+        let redelivery_counter = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
+        Self { redelivery_counter, ..Self::default() }
+    }
+}
 
 impl Message {
     /// Converts a core message to an OpenWire message. OpenWire fields that have no core equivalent are set
     /// to their defaults. See [`conversion`](crate::conversion).
     ///
     /// # Errors
-    /// Fails if the id, properties or body are too large for OpenWire to encode.
+    /// Fails if a header, the properties or the body are too large for OpenWire to encode.
     pub fn from_core(message: &corriere_core::Message) -> Result<Self, ConversionError> {
-        Self::for_peer(message, false).map(|message| *message)
+        Self::with_envelope(message, &Envelope::new(message.headers().delivery_count))
     }
 
-    /// Like [`Message::from_core`], but passes the original AMQP encoding on if `keeps_amqp_sections` is set.
-    ///
-    /// The result is boxed because it is expensive to move, and every command holds it in a box.
-    pub(crate) fn for_peer(
+    /// Returns the structure that a peer would decode.
+    pub(crate) fn with_envelope(
         message: &corriere_core::Message,
-        keeps_amqp_sections: bool,
-    ) -> Result<Box<Self>, ConversionError> {
-        let headers = message.headers();
-        let (kind, content) = body::write(message.body()).map_err(ConversionError::WriteBody)?;
-        let mut message_id = headers.message_id.as_ref().map(MessageId::from_core).transpose()?;
-        if let (Some(id), Some(preserved)) = (&mut message_id, &headers.preserved_id) {
-            id.text_view = Some(Arc::clone(preserved));
-        }
-        let redeliveries = headers.delivery_count.saturating_sub(1);
-        let mut converted = Box::new(Self {
-            kind,
-            content,
-            producer_id: message_id.as_ref().and_then(|id| id.producer_id.clone()),
-            message_id,
-            destination: headers.destination.as_ref().map(Destination::from),
-            correlation_id: headers.correlation_id.clone(),
-            persistent: headers.is_persistent(),
-            // Zero would mean that the message never expires.
-            expiration: headers.expiration.map_or(0, |timestamp| milliseconds(timestamp).max(1)),
-            priority: i8::try_from(headers.priority.level()).unwrap_or(i8::MAX),
-            reply_to: headers.reply_to.as_ref().map(Destination::from),
-            timestamp: milliseconds(headers.timestamp),
-            message_type: headers.message_type.clone(),
-            redelivery_counter: i32::try_from(redeliveries).unwrap_or(i32::MAX),
-            data_structure: Advisory::from_message(message).and_then(advisory::write),
-            ..Self::default()
-        });
-        let sections = if keeps_amqp_sections { message.amqp_sections() } else { None };
-        converted.set_properties(message.properties(), sections.cloned().map(Value::Bytes).as_ref())?;
-        Ok(converted)
+        envelope: &Envelope,
+    ) -> Result<Self, ConversionError> {
+        let (format, mut encoded) = (WireFormat::default(), Vec::new());
+        let mut writer = Writer::new(&mut encoded, format);
+        writer.flag(true);
+        write_message(message, envelope, &mut writer).map_err(ConversionError::Encode)?;
+        <Self as Field>::read(&mut Reader::new(&Bytes::from(encoded), format))
+            .map_err(ConversionError::Decode)
+    }
+}
+
+impl WireFormat {
+    /// Like [`WireFormat::encode`] for a [`Message`].
+    pub(crate) fn encode_send(
+        &self,
+        message: &corriere_core::Message,
+        envelope: &Envelope,
+        target: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        self.encode_with("Message", target, |writer| write_message(message, envelope, writer))
     }
 
-    fn set_properties(
-        &mut self,
-        properties: &Properties,
-        sections: Option<&Value>,
-    ) -> Result<(), ConversionError> {
-        let mut others = Vec::new();
-        for (name, property) in properties.iter() {
+    /// Like [`WireFormat::encode`] for a [`MessageDispatch`].
+    pub(crate) fn encode_dispatch(
+        &self,
+        command_id: i32,
+        consumer: &ConsumerId,
+        message: &corriere_core::Message,
+        envelope: &Envelope,
+        target: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        self.encode_with("MessageDispatch", target, |writer| {
+            writer.u8(MessageDispatch::TYPE);
+            writer.i32(command_id);
+            writer.flag(false); // response_required
+            consumer.write(writer).map_err(within("consumer_id"))?;
+            write_destination(message.headers().destination.as_ref(), writer)
+                .map_err(within("destination"))?;
+            writer.flag(true);
+            write_message(message, envelope, writer).map_err(within("message"))?;
+            writer.i32(envelope.redelivery_counter);
+            Ok(())
+        })
+    }
+}
+
+/// Writes the type code and the fields of a message.
+fn write_message(
+    message: &corriere_core::Message,
+    envelope: &Envelope,
+    writer: &mut Writer<'_>,
+) -> Result<(), EncodeError> {
+    let headers = message.headers();
+    let id = WireId::of(headers).map_err(within("message_id"))?;
+    let sections = match message.amqp_sections() {
+        Some(sections) if envelope.keeps_amqp_sections => Some(Value::Bytes(sections.clone())),
+        _ => None,
+    };
+    let properties = WireProperties::of(message, sections.as_ref());
+
+    writer.u8(body::kind(message.body()).type_code());
+    writer.i32(envelope.command_id);
+    writer.flag(envelope.response_required);
+    match (&envelope.producer_id, &id) {
+        (None, Some(id)) => write_producer(id.producer, writer).map_err(within("producer_id"))?,
+        (producer, _) => producer.write(writer).map_err(within("producer_id"))?,
+    }
+    write_destination(headers.destination.as_ref(), writer).map_err(within("destination"))?;
+    envelope.transaction_id.write(writer).map_err(within("transaction_id"))?;
+    write_destination(envelope.original_destination.as_ref(), writer)
+        .map_err(within("original_destination"))?;
+    match &id {
+        Some(id) => id.write(envelope.broker_sequence_id, writer).map_err(within("message_id"))?,
+        None => writer.null(),
+    }
+    writer.null(); // original_transaction_id
+    properties.group_id.write(writer).map_err(within("group_id"))?;
+    writer.i32(properties.group_sequence);
+    headers.correlation_id.write(writer).map_err(within("correlation_id"))?;
+    writer.flag(headers.is_persistent());
+    // Zero would mean that the message never expires.
+    writer.i64(headers.expiration.map_or(0, |timestamp| milliseconds(timestamp).max(1)));
+    writer.u8(headers.priority.level());
+    write_destination(headers.reply_to.as_ref(), writer).map_err(within("reply_to"))?;
+    writer.i64(milliseconds(headers.timestamp));
+    headers.message_type.write(writer).map_err(within("message_type"))?;
+    body::write(message.body(), writer).map_err(within("content"))?;
+    properties.write_marshalled(writer).map_err(within("marshalled_properties"))?;
+    Advisory::from_message(message)
+        .and_then(advisory::write)
+        .write(writer)
+        .map_err(within("data_structure"))?;
+    writer.null(); // target_consumer_id
+    writer.flag(false); // compressed
+    writer.i32(envelope.redelivery_counter);
+    writer.null(); // broker_path
+    writer.i64(0); // arrival
+    properties.user_id.write(writer).map_err(within("user_id"))?;
+    writer.flag(false); // received_by_df_bridge
+    writer.flag(envelope.droppable);
+    writer.null(); // cluster
+    writer.i64(0); // broker_in_time
+    writer.i64(0); // broker_out_time
+    if writer.version().number() >= 10 {
+        writer.flag(properties.is_group_first);
+    }
+    Ok(())
+}
+
+/// The parts of a [`MessageId`].
+struct WireId<'a> {
+    text_view: Text,
+    producer: ProducerIdRef<'a>,
+    sequence: i64,
+}
+
+impl<'a> WireId<'a> {
+    /// Splits the id of a message. An id that is not in ActiveMQ's format is preserved in `text_view`, which
+    /// OpenWire version 9 does not transmit.
+    fn of(headers: &'a Headers) -> Result<Option<Self>, EncodeError> {
+        let Some(id) = &headers.message_id else { return Ok(None) };
+        let Ok(sequence) = i64::try_from(id.sequence) else {
+            return Err(EncodeError::new(EncodeErrorKind::Number { number: id.sequence }));
+        };
+        let preserved = headers.preserved_id.clone();
+        Ok(Some(match ProducerIdRef::parse(&id.producer) {
+            Some(producer) => Self { text_view: preserved, producer, sequence },
+            None => Self {
+                text_view: preserved.or_else(|| Some(id.to_string().into())),
+                producer: ProducerIdRef { connection_id: &id.producer, value: 0, session_id: 0 },
+                sequence,
+            },
+        }))
+    }
+
+    fn write(&self, broker_sequence_id: i64, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
+        writer.flag(true);
+        writer.u8(MessageId::TYPE);
+        if writer.version().number() >= 10 {
+            self.text_view.write(writer)?;
+        }
+        write_producer(self.producer, writer)?;
+        writer.i64(self.sequence);
+        writer.i64(broker_sequence_id);
+        Ok(())
+    }
+}
+
+/// The properties of a message, some of which have fields of their own on the wire.
+#[derive(Default)]
+struct WireProperties<'a> {
+    group_id: Text,
+    group_sequence: i32,
+    user_id: Text,
+    is_group_first: bool,
+    marshalled: Vec<(&'a str, &'a Value)>,
+}
+
+impl<'a> WireProperties<'a> {
+    fn of(message: &'a corriere_core::Message, amqp_sections: Option<&'a Value>) -> Self {
+        let mut wire = Self::default();
+        for (name, property) in message.properties().iter() {
             match (name, property) {
-                (GROUP_ID, Value::String(group)) => self.group_id = Some(Arc::clone(group)),
-                (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => self.group_sequence = *number,
-                (USER_ID, Value::String(user)) => self.user_id = Some(Arc::clone(user)),
-                (GROUP_FIRST, Value::Boolean(true)) => self.jmsx_group_first_for_consumer = true,
+                (GROUP_ID, Value::String(group)) => wire.group_id = Some(Arc::clone(group)),
+                (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => wire.group_sequence = *number,
+                (USER_ID, Value::String(user)) => wire.user_id = Some(Arc::clone(user)),
+                (GROUP_FIRST, Value::Boolean(true)) => wire.is_group_first = true,
                 // The acceptor reports it in `original_destination`.
                 (FORWARDED_FROM, _) => {}
                 // This includes explicit zero and false values, which the dedicated fields treat as unset.
-                _ => others.push((name, value::from_core(property))),
+                _ => wire.marshalled.push((name, property)),
             }
         }
-        others.extend(sections.map(|sections| (AMQP_SECTIONS, value::from_core(sections))));
-        if !others.is_empty() {
-            let marshalled = encode_map(others.len(), others).map_err(ConversionError::WriteProperties)?;
-            self.marshalled_properties = Some(marshalled);
+        if let Some(sections) = amqp_sections {
+            wire.marshalled.push((AMQP_SECTIONS, sections));
         }
-        Ok(())
+        wire
     }
+
+    fn write_marshalled(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
+        if self.marshalled.is_empty() {
+            writer.null();
+            return Ok(());
+        }
+        let entries = self.marshalled.iter().map(|&(name, property)| (name, value::from_core(property)));
+        writer.byte_array(|writer| write_map(self.marshalled.len(), entries, writer))
+    }
+}
+
+fn write_producer(producer: ProducerIdRef<'_>, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
+    writer.flag(true);
+    writer.u8(ProducerId::TYPE);
+    writer.flag(true);
+    writer.short_text(producer.connection_id)?;
+    writer.i64(producer.value);
+    writer.i64(producer.session_id);
+    Ok(())
+}
+
+#[inline]
+fn write_destination(
+    destination: Option<&corriere_core::Destination>,
+    writer: &mut Writer<'_>,
+) -> Result<(), EncodeError> {
+    writer.flag(destination.is_some());
+    let Some(destination) = destination else { return Ok(()) };
+    writer.u8(Destination::type_code(destination.kind()));
+    writer.flag(true);
+    writer.short_text(destination.name())
+}
+
+fn within(field: &'static str) -> impl FnOnce(EncodeError) -> EncodeError {
+    move |error| error.within(field)
 }
 
 fn milliseconds(timestamp: Timestamp) -> i64 {

@@ -11,9 +11,10 @@ use super::*;
 use crate::codec::error::DecodeErrorKind;
 use crate::codec::primitive::{Primitive, PrimitiveMap};
 use crate::codec::structures::{
-    ConnectionId, LocalTransactionId, Message, MessageDispatch, MessageId, MessageKind, ProducerId,
-    TransactionId,
+    ConnectionId, ConsumerId, LocalTransactionId, Message, MessageDispatch, MessageId, MessageKind,
+    ProducerId, TransactionId,
 };
+use crate::codec::{Version, WireFormat};
 
 const LIMITS: ConversionLimits = ConversionLimits { memory: 1 << 20 };
 
@@ -101,6 +102,51 @@ prop_compose! {
 }
 
 proptest! {
+    #[test]
+    fn core_message_is_encoded_like_its_structure_in_every_version(message in messages(), version in 9..13_i32) {
+        let format = WireFormat { version: Version::negotiate(version).unwrap(), ..WireFormat::default() };
+        let connection_id = ConnectionId { value: "ID:sender".into() };
+        let envelope = Envelope {
+            command_id: 1,
+            response_required: true,
+            producer_id: "ID:sender:2:3".parse().ok(),
+            transaction_id: Some(TransactionId::Local(LocalTransactionId { value: 4, connection_id })),
+            original_destination: Destination::topic("source").ok(),
+            broker_sequence_id: 5,
+            redelivery_counter: 6,
+            droppable: true,
+            keeps_amqp_sections: false,
+        };
+        let consumer_id = ConsumerId { connection_id: "ID:receiver".into(), session_id: 7, value: 8 };
+        let mut encoded = Vec::new();
+        format.encode_send(&message, &envelope, &mut encoded).unwrap();
+        format.encode_dispatch(9, &consumer_id, &message, &envelope, &mut encoded).unwrap();
+
+        let mut send = Message {
+            command_id: 1,
+            response_required: true,
+            producer_id: envelope.producer_id,
+            transaction_id: envelope.transaction_id,
+            original_destination: envelope.original_destination.as_ref().map(Into::into),
+            redelivery_counter: 6,
+            droppable: true,
+            ..Message::from_core(&message).unwrap()
+        };
+        send.message_id.as_mut().unwrap().broker_sequence_id = 5;
+        let dispatch = MessageDispatch {
+            command_id: 9,
+            response_required: false,
+            consumer_id,
+            destination: send.destination.clone(),
+            message: Some(Box::new(send.clone())),
+            redelivery_counter: 6,
+        };
+        let mut expected = Vec::new();
+        format.encode(&send.into(), &mut expected).unwrap();
+        format.encode(&dispatch.into(), &mut expected).unwrap();
+        prop_assert_eq!(encoded, expected);
+    }
+
     #[test]
     fn core_message_round_trips_through_openwire(message in messages()) {
         let converted = Message::from_core(&message).unwrap();
@@ -323,15 +369,20 @@ fn null_text_differs_from_empty_text() {
 
 #[test]
 fn message_and_transaction_ids_round_trip() {
+    let to_wire = |id| {
+        let mut message = corriere_core::Message::text("order");
+        message.headers_mut().message_id = Some(id);
+        Message::from_core(&message).unwrap().message_id.unwrap()
+    };
     for text in ["ID:host-40123-1700000000000-1:1:1:1:1", "ID:4711-18c2-1:1:-1:42", "ID:odd:7", "ID:a:01:1:7"]
     {
         let id: corriere_core::MessageId = text.parse().unwrap();
-        let converted = MessageId::from_core(&id).unwrap();
+        let converted = to_wire(id.clone());
         assert_eq!((converted.to_string().as_str(), converted.to_core()), (text, Ok(id)));
     }
     // ActiveMQ allows a custom connection id prefix.
     let prefixed: MessageId = "shop-1:1:1:1:9".parse().unwrap();
-    assert_eq!(MessageId::from_core(&prefixed.to_core().unwrap()), Ok(prefixed));
+    assert_eq!(to_wire(prefixed.to_core().unwrap()), prefixed);
 
     let connection = ConnectionId { value: "ID:h-1:1".into() };
     let local = corriere_core::TransactionId::Local(7);
@@ -356,7 +407,9 @@ fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_se
     let id = for_java.message_id.as_ref().unwrap();
     assert_eq!((id.to_string().as_str(), id.producer_sequence_id), ("ID:shop:1:1:3", 7));
     assert_eq!(for_java.marshalled_properties, None);
-    assert_eq!(Message::for_peer(&message, true).unwrap().to_core(ConversionLimits::default()), Ok(message));
+    let envelope = Envelope { keeps_amqp_sections: true, ..Envelope::default() };
+    let for_corriere = Message::with_envelope(&message, &envelope).unwrap();
+    assert_eq!(for_corriere.to_core(ConversionLimits::default()), Ok(message));
 }
 
 #[test]

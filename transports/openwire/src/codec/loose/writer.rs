@@ -68,11 +68,31 @@ impl<'a> Writer<'a> {
         self.u8(flag.into());
     }
 
+    /// Writes a nullable field that has no value.
+    #[inline]
+    pub(crate) fn null(&mut self) {
+        self.flag(false);
+    }
+
     /// Writes a 32-bit length or count.
     #[inline]
     pub(crate) fn length(&mut self, length: usize) -> Result<(), EncodeError> {
-        let kind = EncodeErrorKind::Length { length, maximum: i32::MAX as usize };
-        self.i32(i32::try_from(length).map_err(|_| EncodeError::new(kind))?);
+        self.i32(checked_length(length)?);
+        Ok(())
+    }
+
+    /// Writes a nullable `byte[]` field that contains whatever `write` appends.
+    pub(crate) fn byte_array(
+        &mut self,
+        write: impl FnOnce(&mut Self) -> Result<(), EncodeError>,
+    ) -> Result<(), EncodeError> {
+        self.flag(true);
+        let prefix = self.target.len();
+        self.i32(0);
+        let start = self.target.len();
+        write(self)?;
+        let length = checked_length(self.target.len() - start)?;
+        self.target[prefix..start].copy_from_slice(&length.to_be_bytes());
         Ok(())
     }
 
@@ -120,4 +140,10 @@ impl<'a> Writer<'a> {
         self.depth -= 1;
         result
     }
+}
+
+#[inline]
+fn checked_length(length: usize) -> Result<i32, EncodeError> {
+    let kind = EncodeErrorKind::Length { length, maximum: i32::MAX as usize };
+    i32::try_from(length).map_err(|_| EncodeError::new(kind))
 }

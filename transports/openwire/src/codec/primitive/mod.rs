@@ -3,7 +3,7 @@
 mod read;
 mod write;
 
-pub(crate) use write::map as encode_map;
+pub(crate) use write::write_map;
 
 use std::borrow::Borrow;
 use std::sync::Arc;

@@ -14,13 +14,13 @@ use crate::codec::loose::Writer;
 const BIG_STRING_UNITS: usize = i16::MAX as usize / 4;
 
 /// Encodes a map with `count` entries.
-pub(crate) fn map(
+pub(super) fn map(
     count: usize,
     entries: impl IntoIterator<Item = (impl AsRef<str>, impl Borrow<Primitive>)>,
 ) -> Result<Bytes, EncodeError> {
     const TYPICAL_BYTES: usize = 128;
     let mut bytes = Vec::with_capacity(TYPICAL_BYTES);
-    write_map(count, entries, &mut Writer::new(&mut bytes, WireFormat::default()), 1)?;
+    write_map(count, entries, &mut Writer::new(&mut bytes, WireFormat::default()))?;
     Ok(bytes.into())
 }
 
@@ -31,7 +31,16 @@ pub(super) fn all(values: impl IntoIterator<Item = impl Borrow<Primitive>>) -> R
     Ok(bytes.into())
 }
 
-fn write_map(
+/// Writes a map with `count` entries that is not nested in another value.
+pub(crate) fn write_map(
+    count: usize,
+    entries: impl IntoIterator<Item = (impl AsRef<str>, impl Borrow<Primitive>)>,
+    writer: &mut Writer<'_>,
+) -> Result<(), EncodeError> {
+    write_entries(count, entries, writer, 1)
+}
+
+fn write_entries(
     count: usize,
     entries: impl IntoIterator<Item = (impl AsRef<str>, impl Borrow<Primitive>)>,
     writer: &mut Writer<'_>,
@@ -49,7 +58,7 @@ fn write(value: &Primitive, writer: &mut Writer<'_>, depth: usize) -> Result<(),
         Primitive::Plain(value) => return write_plain(value, writer),
         Primitive::Map(map) => {
             writer.u8(11);
-            write_map(map.0.len(), map.iter(), writer, next_depth(depth)?)?;
+            write_entries(map.0.len(), map.iter(), writer, next_depth(depth)?)?;
         }
         Primitive::List(values) => {
             writer.u8(12);

@@ -37,6 +37,16 @@ impl Destination {
         Self { kind, physical_name: physical_name.into() }
     }
 
+    pub(crate) fn type_code(kind: DestinationKind) -> u8 {
+        FIRST_TYPE_CODE
+            + match kind {
+                DestinationKind::Queue => 0,
+                DestinationKind::Topic => 1,
+                DestinationKind::TemporaryQueue => 2,
+                DestinationKind::TemporaryTopic => 3,
+            }
+    }
+
     /// Returns the members of a composite destination, skipping empty names. A non-composite destination
     /// yields only itself.
     ///
@@ -79,13 +89,7 @@ impl Nested for Destination {
     }
 
     fn data_type(&self) -> u8 {
-        FIRST_TYPE_CODE
-            + match self.kind {
-                DestinationKind::Queue => 0,
-                DestinationKind::Topic => 1,
-                DestinationKind::TemporaryQueue => 2,
-                DestinationKind::TemporaryTopic => 3,
-            }
+        Self::type_code(self.kind)
     }
 
     fn write_fields(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {

@@ -121,15 +121,25 @@ impl FromStr for ProducerId {
     /// Parses `<connection>:<session>:<producer>`. Numbers such as `+7` or `007` are rejected, so that a
     /// parsed id always formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
-        let parts = text.rsplit_once(':').and_then(|(rest, value)| {
-            let (connection, session) = rest.rsplit_once(':')?;
-            Some(Self {
-                connection_id: connection.into(),
-                value: parse_canonical(value)?,
-                session_id: parse_canonical(session)?,
-            })
-        });
-        parts.ok_or(IdentifierError { expected: "<connection>:<session>:<producer>" })
+        let ProducerIdRef { connection_id, value, session_id } = ProducerIdRef::parse(text)
+            .ok_or(IdentifierError { expected: "<connection>:<session>:<producer>" })?;
+        Ok(Self { connection_id: connection_id.into(), value, session_id })
+    }
+}
+
+/// A [`ProducerId`] that borrows from its string form.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProducerIdRef<'a> {
+    pub(crate) connection_id: &'a str,
+    pub(crate) value: i64,
+    pub(crate) session_id: i64,
+}
+
+impl<'a> ProducerIdRef<'a> {
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
+        let (session, value) = split_number(text)?;
+        let (connection_id, session_id) = split_number(session)?;
+        Some(Self { connection_id, value, session_id })
     }
 }
 
@@ -139,12 +149,17 @@ impl FromStr for MessageId {
     /// Parses `<producer>:<sequence>`. Numbers such as `+7` or `007` are rejected, so that a parsed id always
     /// formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
-        let parts = text.rsplit_once(':').and_then(|(producer, sequence)| {
-            let producer_sequence_id = parse_canonical(sequence)?;
+        let parts = split_number(text).and_then(|(producer, producer_sequence_id)| {
             Some(Self { producer_id: Some(producer.parse().ok()?), producer_sequence_id, ..Self::default() })
         });
         parts.ok_or(IdentifierError { expected: "<producer>:<sequence>" })
     }
+}
+
+/// Splits `<prefix>:<number>`.
+fn split_number(text: &str) -> Option<(&str, i64)> {
+    let colon = text.bytes().rposition(|byte| byte == b':')?;
+    Some((&text[..colon], parse_canonical(&text[colon + 1..])?))
 }
 
 /// Parses a decimal integer, rejecting non-canonical forms such as `+7`, `007` and `-0`.

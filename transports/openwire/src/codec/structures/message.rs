@@ -126,6 +126,12 @@ const KINDS: [MessageKind; 7] = [
     MessageKind::Blob,
 ];
 
+impl MessageKind {
+    pub(crate) fn type_code(self) -> u8 {
+        FIRST_TYPE_CODE + self as u8
+    }
+}
+
 fn kind_of(data_type: u8) -> Option<MessageKind> {
     KINDS.get(usize::from(data_type.checked_sub(FIRST_TYPE_CODE)?)).copied()
 }
@@ -152,7 +158,7 @@ impl Nested for Message {
     }
 
     fn data_type(&self) -> u8 {
-        FIRST_TYPE_CODE + self.kind as u8
+        self.kind.type_code()
     }
 
     fn write_fields(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {

@@ -34,6 +34,7 @@ pub use control::{
 };
 pub use destination::Destination;
 pub use dispatch::{MessageAck, MessageDispatch, MessageDispatchNotification, MessagePull};
+pub(crate) use identifiers::ProducerIdRef;
 pub use identifiers::{
     BrokerId, ConnectionId, ConsumerId, IdentifierError, MessageId, ProducerId, SessionId,
 };
