@@ -16,25 +16,26 @@ use crate::codec::structures::{Message, MessageKind};
 
 /// Decodes the body of a wire message.
 pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, ConversionError> {
-    let content = content(message, limits)?;
+    let inflated = if message.compressed { inflate(message, limits)? } else { None };
+    let content = inflated.as_ref().or(message.content.as_ref());
     match message.kind {
-        MessageKind::Plain => match content.map_or(0, |content| content.len()) {
+        MessageKind::Plain => match content.map_or(0, Bytes::len) {
             // Artemis sends empty content instead of none.
             0 => Ok(Body::Empty),
             length => Err(ConversionError::UnexpectedBody { length }),
         },
         MessageKind::Text => {
-            let text = content.map(|content| read_text(&content)).transpose();
+            let text = content.map(read_text).transpose();
             text.map(|text| Body::Text(text.flatten())).map_err(ConversionError::Body)
         }
         MessageKind::Bytes => Ok(Body::Bytes(
-            content.map_or_else(BytesBody::default, |content| BytesBody::new(copy_if_small(&content))),
+            content.map_or_else(BytesBody::default, |content| BytesBody::new(copy_if_small(content))),
         )),
         MessageKind::Object => Ok(Body::Object(
-            content.map_or_else(ObjectBody::default, |content| ObjectBody::new(copy_if_small(&content))),
+            content.map_or_else(ObjectBody::default, |content| ObjectBody::new(copy_if_small(content))),
         )),
-        MessageKind::Map => read_map(content.as_ref(), limits).map(Body::Map),
-        MessageKind::Stream => read_stream(content.as_ref(), limits).map(Body::Stream),
+        MessageKind::Map => read_map(content, limits).map(Body::Map),
+        MessageKind::Stream => read_stream(content, limits).map(Body::Stream),
         MessageKind::Blob => Err(ConversionError::Blob),
     }
 }
@@ -70,11 +71,11 @@ pub(super) fn write(body: &Body, writer: &mut Writer<'_>) -> Result<(), EncodeEr
     }
 }
 
-/// Returns the message's body bytes, decompressing them if necessary.
-fn content(message: &Message, limits: ConversionLimits) -> Result<Option<Bytes>, ConversionError> {
+/// Decompresses the message's body. Returns `None` if there is nothing to decompress.
+fn inflate(message: &Message, limits: ConversionLimits) -> Result<Option<Bytes>, ConversionError> {
     match Inflater::new(message, limits)? {
         Some(mut inflater) => inflater.step(usize::MAX),
-        None => Ok(message.content.clone()),
+        None => Ok(None),
     }
 }
 

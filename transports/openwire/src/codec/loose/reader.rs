@@ -15,14 +15,15 @@ use crate::codec::version::Version;
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
-    offset: usize,
+    /// The part of `bytes` that has not been read.
+    rest: &'a [u8],
     format: WireFormat,
     depth: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a Bytes, format: WireFormat) -> Self {
-        Self { bytes, offset: 0, format, depth: 0 }
+        Self { bytes, rest: bytes, format, depth: 0 }
     }
 
     pub(crate) fn version(&self) -> Version {
@@ -34,7 +35,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn remaining(&self) -> usize {
-        self.bytes.len().saturating_sub(self.offset)
+        self.rest.len()
+    }
+
+    fn offset(&self) -> usize {
+        self.bytes.len() - self.rest.len()
     }
 
     /// Checks that all input has been consumed.
@@ -48,25 +53,25 @@ impl<'a> Reader<'a> {
     /// Creates a decode error whose offset is `back` bytes before the current read position.
     #[cold]
     pub(crate) fn error_at(&self, back: usize, kind: DecodeErrorKind) -> DecodeError {
-        DecodeError::new(self.offset.saturating_sub(back), kind)
+        DecodeError::new(self.offset().saturating_sub(back), kind)
     }
 
     #[inline]
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let rest = self.bytes.get(self.offset..).unwrap_or_default();
-        let taken = rest.get(..length);
-        let taken = taken.ok_or_else(|| {
-            self.error_at(0, DecodeErrorKind::Truncated { needed: length, remaining: rest.len() })
-        })?;
-        self.offset += length;
+        let Some((taken, rest)) = self.rest.split_at_checked(length) else {
+            return Err(
+                self.error_at(0, DecodeErrorKind::Truncated { needed: length, remaining: self.remaining() })
+            );
+        };
+        self.rest = rest;
         Ok(taken)
     }
 
     /// Reads `length` bytes without copying them.
     pub(crate) fn shared(&mut self, length: usize) -> Result<Bytes, DecodeError> {
-        let start = self.offset;
+        let start = self.offset();
         self.take(length)?;
-        Ok(self.bytes.slice(start..self.offset))
+        Ok(self.bytes.slice(start..self.offset()))
     }
 
     #[inline]
@@ -158,6 +163,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Calls `read` to decode a nested structure. Fails if the maximum nesting depth would be exceeded.
+    #[inline]
     pub(crate) fn nested<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, DecodeError>,
