@@ -68,3 +68,9 @@ impl<K, V: Clone> ShardedMemo<K, V> {
         &self.0[index as usize]
     }
 }
+
+/// Returns a digest of a name for [`ShardedMemo::shard`]. Ids and destination names tend to differ at the end.
+#[inline]
+pub(super) fn digest(name: &[u8]) -> u64 {
+    name.last_chunk::<8>().map_or(name.len() as u64, |end| u64::from_be_bytes(*end))
+}

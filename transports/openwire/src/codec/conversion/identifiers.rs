@@ -6,7 +6,7 @@ use corriere_core::id::Xid;
 use corriere_core::{DestinationError, DestinationKind};
 
 use super::ConversionError;
-use crate::codec::memo::{Memo, ShardedMemo};
+use crate::codec::memo::{Memo, ShardedMemo, digest};
 use crate::codec::structures::{
     ConnectionId, Destination, LocalTransactionId, MessageId, ProducerId, TransactionId, XaTransactionId,
 };
@@ -31,7 +31,8 @@ impl MessageId {
         let sequence = u64::try_from(number)
             .map_err(|_| ConversionError::Number { number: number.into(), object: "message" })?;
         let format = || Ok(producer.to_string().into());
-        let digest = (producer.session_id.rotate_left(32) ^ producer.value).cast_unsigned();
+        let numbers = (producer.session_id.rotate_left(32) ^ producer.value).cast_unsigned();
+        let digest = digest(producer.connection_id.as_bytes()) ^ numbers;
         let producer = CORE_PRODUCERS
             .with(|memo| memo.shard(digest).get(producer, producer.connection_id.len(), format));
         producer.map(|producer| corriere_core::MessageId { producer, sequence })

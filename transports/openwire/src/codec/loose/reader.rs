@@ -8,7 +8,7 @@ use corriere_core::message::modified_utf8;
 use super::MAXIMUM_DEPTH;
 use crate::codec::error::{DecodeError, DecodeErrorKind};
 use crate::codec::format::WireFormat;
-use crate::codec::memo::Memo;
+use crate::codec::memo::{ShardedMemo, digest};
 use crate::codec::version::Version;
 
 /// A cursor over encoded bytes. Its position is unspecified after an error.
@@ -155,10 +155,11 @@ impl<'a> Reader<'a> {
     /// Like [`Reader::short_text`], but interns the string, so that a name repeated in consecutive frames is
     /// allocated only once.
     pub(crate) fn name(&mut self) -> Result<Arc<str>, DecodeError> {
-        thread_local!(static NAMES: Memo<Vec<u8>, Arc<str>> = const { Memo::new() });
+        thread_local!(static NAMES: ShardedMemo<Vec<u8>, Arc<str>> = const { ShardedMemo::new() });
         let length = self.u16()?.into();
         let bytes = self.take(length)?;
-        let name = NAMES.with(|memo| memo.get(bytes, length, || modified_utf8::decode(bytes).map(Arc::from)));
+        let decode = || modified_utf8::decode(bytes).map(Arc::<str>::from);
+        let name = NAMES.with(|memo| memo.shard(digest(bytes)).get(bytes, length, decode));
         name.map_err(|_| self.error_at(length, DecodeErrorKind::Text))
     }
 
