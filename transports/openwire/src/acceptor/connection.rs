@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
@@ -197,14 +198,17 @@ impl Connection {
         stopping: &mut watch::Receiver<bool>,
     ) -> CloseReason {
         let eviction = self.client.eviction();
+        // These stay registered. All connections share the shutdown signal, and would contend for it in every round.
+        let mut stopped = pin!(shutdown_requested(stopping));
+        let mut evicted = pin!(eviction.notified());
         loop {
             let (demand, backlog) = (self.demand(reader), self.deliveries.write_backlog.bytes());
             let depends_on_backlog = self.driver.depends_on_queue(backlog);
             let has_unacked = || self.deliveries.has_unacked();
             let step = tokio::select! {
                 biased;
-                () = shutdown_requested(stopping) => Err(CloseReason::Stopping),
-                () = eviction.notified() => Err(CloseReason::Evicted),
+                () = &mut stopped => Err(CloseReason::Stopping),
+                () = &mut evicted => Err(CloseReason::Evicted),
                 Some(event) = events.recv() => self.handle_event(event),
                 Some(written) = writer.join_next(), if !writer.is_empty() => Err(CloseReason::from_writer_result(written)),
                 Some(subscription) = self.pull_timers.next(), if !self.pull_timers.is_empty() => {
