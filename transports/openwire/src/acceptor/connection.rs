@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{
-    AcceptorCommand, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
+    AcceptorCommand, Ack, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
 };
 use corriere_core::{DiscardReason, ProducerId, SessionId, SubscriptionId};
 use corriere_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, SMALL_FRAME_BYTES};
@@ -97,6 +97,8 @@ pub(super) struct Connection {
     /// The encoded size of the command that is being handled, or zero between commands.
     pub(super) frame_bytes: usize,
     pub(super) inflating: Option<Box<InflatingSend>>,
+    /// See [`Connection::flush_acks`].
+    pub(super) merged_ack: Option<Ack>,
     /// Number of pending commands for which [`PendingAction::delays_close`] is true.
     pub(super) close_blockers: usize,
     /// A close request that is deferred until pending sends and commits complete.
@@ -163,6 +165,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         driver,
         frame_bytes: 0,
         inflating: None,
+        merged_ack: None,
         close_blockers: 0,
         pending_close: None,
         is_output_closed: false,
@@ -274,6 +277,19 @@ impl Connection {
             }
             return Ok(());
         }
+        let result = self.handle_buffered(reader, filter).await;
+        self.flush_acks();
+        result?;
+        self.driver.pace().await;
+        Ok(())
+    }
+
+    /// Handles a run of the commands that have been read already.
+    async fn handle_buffered(
+        &mut self,
+        reader: &mut CommandReader,
+        filter: fn(&Structure) -> bool,
+    ) -> Result<(), CloseReason> {
         for _ in 0..MAX_COMMAND_BATCH {
             let Some(structure) = reader.next_buffered().map_err(CloseReason::ReadFailed)? else { break };
             self.frame_bytes = reader.last_frame_bytes();
@@ -284,7 +300,9 @@ impl Connection {
             if self.upstream.is_some() {
                 reader.set_max_frame_size(self.maximum_frame_size);
             }
-            self.driver.pace().await;
+            if self.merged_ack.is_none() {
+                self.driver.pace().await;
+            }
             if self.inflating.is_some() || !self.driver.may_continue(self.deliveries.write_backlog.bytes()) {
                 break;
             }

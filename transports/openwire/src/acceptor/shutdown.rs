@@ -248,6 +248,7 @@ impl Connection {
             match structure {
                 Structure::MessageAck(ack) => {
                     let result = self.acknowledge(&ack, responder);
+                    self.flush_acks();
                     if let Err(rejection) = result
                         && can_respond
                     {

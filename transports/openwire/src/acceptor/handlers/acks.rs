@@ -13,7 +13,7 @@ use crate::extensions::{self, RedeliveryRequest};
 const EMPTY_RANGE: (u64, u64) = (0, 0);
 
 impl Connection {
-    /// Handles a `MessageAck`.
+    /// Handles a `MessageAck`. The caller must call [`Connection::flush_acks`] after a run of acks.
     ///
     /// After a reconnect, a client may acknowledge messages that were dispatched on its previous connection.
     /// A non-transacted ack for such messages is ignored. A transacted ack marks the transaction
@@ -86,7 +86,38 @@ impl Connection {
         }
     }
 
+    /// Submits the acks that have been merged. It must be called before any other command, and before the task waits.
+    ///
+    /// ActiveMQ's clients acknowledge each message separately. Merging the adjacent acks of one read lets the broker
+    /// settle them, and refill the prefetch window, in one step.
+    pub(crate) fn flush_acks(&mut self) {
+        if let Some(ack) = self.merged_ack.take()
+            && let Some(upstream) = &self.upstream
+        {
+            upstream.provider.submit_oneway(Command::Acknowledge(ack));
+        }
+    }
+
+    fn merge_ack(&mut self, ack: Ack) {
+        if let Some(merged) = &mut self.merged_ack
+            && merged.subscription == ack.subscription
+            && merged.last + 1 == ack.first
+        {
+            merged.last = ack.last;
+        } else {
+            self.flush_acks();
+            self.merged_ack = Some(ack);
+        }
+    }
+
     fn submit_ack(&mut self, command: Command, responder: Responder) -> Result<(), Rejection> {
+        if let Command::Acknowledge(ack @ Ack { kind: AckKind::Standard, transaction: None, .. }) = &command
+            && !responder.is_required
+        {
+            self.merge_ack(ack.clone());
+            return Ok(());
+        }
+        self.flush_acks();
         if let Command::Acknowledge(Ack {
             subscription, first, last, transaction: Some(transaction), ..
         }) = &command

@@ -35,6 +35,9 @@ impl Connection {
     pub(crate) async fn handle_command(&mut self, handle_command: Structure) -> Result<(), CloseReason> {
         let responder = Responder::for_command(&handle_command);
         let name = handle_command.name();
+        if responder.is_required || !matches!(handle_command, Structure::MessageAck(_)) {
+            self.flush_acks();
+        }
         let result = match handle_command {
             Structure::ConnectionInfo(info) => return self.connect(*info, responder).await,
             Structure::ShutdownInfo(_) => return Err(CloseReason::ClientShutdown),
