@@ -24,7 +24,8 @@ pub(crate) struct CommandWriter {
 
 /// An item that [`drain_outbox`] can write.
 pub(crate) trait OutboxItem {
-    /// Returns the size of the message for which the writer must reserve memory before it encodes the item.
+    /// Returns the size of the message that the item delivers to a consumer, or zero. The writer reserves this much
+    /// memory before it encodes the item.
     fn message_bytes(&self) -> usize {
         0
     }
@@ -94,6 +95,7 @@ pub(crate) async fn drain_outbox<T: OutboxItem>(
             },
             result = writer.advance() => result?,
         }
+        let has_deliveries = batch.iter().any(|item| item.message_bytes() > 0);
         while let Some(item) = batch.pop_front() {
             while !writer.socket.try_reserve(item.message_bytes()) {
                 writer.advance().await?;
@@ -104,5 +106,10 @@ pub(crate) async fn drain_outbox<T: OutboxItem>(
             }
         }
         writer.flush().await?;
+        // Let the other ready connections add their messages. Each would otherwise hand its thread to this task, which
+        // would then make a system call for every message.
+        if has_deliveries {
+            tokio::task::yield_now().await;
+        }
     }
 }
