@@ -106,19 +106,18 @@ impl State {
     pub(super) fn deliver(&mut self, id: SubscriptionId) {
         // Only a delayed redelivery needs the time.
         let now = LazyCell::new(Instant::now);
-        while let Some(dispatch) =
-            self.subscriptions.get_mut(&id).and_then(|subscription| subscription.next(|| *now))
-        {
+        let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
+        let mut browsed = Vec::new();
+        while let Some(dispatch) = subscription.next(|| *now) {
             // The application never acknowledges browsed messages, so stop tracking them now.
-            let browser = self.subscriptions.get_mut(&id).filter(|subscription| subscription.is_browser());
-            let browsed = browser
-                .map(|subscription| subscription.settle(dispatch.number, dispatch.number))
-                .unwrap_or_default();
-            self.effects.deliveries.push(dispatch);
-            if !self.peer.dialect.has_explicit_credit() {
-                // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.
-                drop(self.send_acks(id, &browsed, &AckTemplate::new(AckType::Standard), false));
+            if subscription.is_browser() {
+                browsed.extend(subscription.settle(dispatch.number, dispatch.number));
             }
+            self.effects.deliveries.push(dispatch);
+        }
+        // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.
+        if !browsed.is_empty() && !self.peer.dialect.has_explicit_credit() {
+            drop(self.send_acks(id, &browsed, &AckTemplate::new(AckType::Standard), false));
         }
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         let has_delivered_all = subscription.has_delivered_all();

@@ -413,8 +413,8 @@ impl Subscription {
     /// them.
     fn untrack(&mut self, arrivals: &[u64]) -> Vec<AckRange> {
         let ranges = self.ranges(arrivals);
-        for arrival in arrivals {
-            self.unacked.remove(*arrival);
+        for run in arrivals.chunk_by(|a, b| a + 1 == *b) {
+            self.unacked.remove_where(run[0]..=run[run.len() - 1], |_, _| true);
         }
         self.extended = self.extended.saturating_sub(arrivals.len());
         ranges
