@@ -102,10 +102,11 @@ impl Connection {
         let producer = self.producers.get(&(id.session_id, id.value)).ok_or_else(|| {
             Rejection::illegal_state(format_args!("unknown producer {id}: send ProducerInfo first"))
         })?;
-        let producer = producer.number;
+        let (producer, has_window) = (producer.number, producer.has_window);
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
         self.transactions.record_work(transaction.as_ref(), id.session_id);
-        let producer_ack = self.producer_ack(message, responder).map(Box::new);
+        let producer_ack =
+            if has_window { self.producer_ack(message, responder).map(Box::new) } else { None };
         let must_not_block = self.dialect.has_droppable_sends()
             && message.droppable
             && transaction.is_some()
