@@ -95,6 +95,7 @@ const KAFKA_POM: &str = "providers/kafka/tests/java/pom.xml";
 const CLIENTS_POM: &str = "tests/interop/java/activemq6/pom.xml";
 const EXAMPLE_POM: &str = "examples/clients/java/pom.xml";
 const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
+const BENCH_POM: &str = "benches/peers/activemq/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
 const ARTEMIS_TEST: &str = "artemis_conforms";
@@ -161,13 +162,15 @@ pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
         .context("the provider suite failed on RabbitMQ 4")
 }
 
-/// Installs the JDK, ActiveMQ, Spring, Mosquitto, PostgreSQL and RabbitMQ if they are missing.
-pub(crate) fn install_for_benchmarks(shell: &Shell) -> Result<()> {
+/// Installs the JDK, ActiveMQ, Spring, Kafka, Mosquitto, PostgreSQL and RabbitMQ if they are missing.
+pub(crate) fn install_for_benchmarks(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
     install_missing(shell, |package| {
-        package.ends_with("-java")
-            || package.contains("-jdk")
-            || matches!(package, "mosquitto" | "postgresql" | "rabbitmq-server")
-    })
+        matches!(package, "mosquitto" | "openssl" | "postgresql" | "rabbitmq-server")
+    })?;
+    install_maven(shell)?;
+    copy_jars(shell, BENCH_POM, workspace.metadata.target_directory.join("bench-jars").as_std_path())?;
+    install_kafka(workspace)
 }
 
 /// Installs the JDK and ActiveMQ's client if they are missing.

@@ -87,8 +87,7 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    interop::install_for_benchmarks(&workspace.shell)?;
-    interop::install_kafka(workspace)?;
+    interop::install_for_benchmarks(workspace)?;
     // Applications are measured with Cargo's default release settings, and the server as it is deployed.
     workspace
         .cargo(

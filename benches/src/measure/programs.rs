@@ -17,12 +17,6 @@ pub(crate) const SERVER_VARIABLE: &str = "BENCH_SERVER";
 /// The directory of the benchmark programs for third-party clients, relative to the workspace root.
 const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The Debian jars that ActiveMQ and Spring JMS need.
-const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store activemq-openwire-legacy activemq-protobuf \
-    activemq-jaas activemq-stomp hawtbuf hawtbuf-proto geronimo-jms_1.1_spec geronimo-jta-1.2-spec geronimo-j2ee-management-1.1-spec \
-    slf4j-api slf4j-nop jcl-over-slf4j commons-net jackson-core jackson-databind jackson-annotations spring3-core \
-    spring3-beans spring3-context spring3-aop spring3-expression spring3-transaction spring3-messaging spring3-jms \
-    activemq-jdbc-store commons-dbcp2 commons-pool2 postgresql activemq-mqtt mqtt-client hawtdispatch hawtdispatch-transport";
 
 /// A persistent broker that runs in a child process and listens on a loopback port.
 #[derive(Debug)]
@@ -183,8 +177,9 @@ pub(super) fn built(path: &str) -> Result<PathBuf> {
 /// has changed.
 pub(super) fn java(directory: &Path) -> Result<Command> {
     let (source, classes) = (Path::new(PEERS).join("activemq/Bench.java"), built("peers/classes")?);
-    let jars = JARS.split_whitespace().map(|jar| PathBuf::from(format!("/usr/share/java/{jar}.jar")));
-    let classpath = std::env::join_paths(jars.chain([classes.clone()]))?;
+    let jars = built("../bench-jars")?;
+    ensure!(jars.exists(), "{} is missing; `cargo xtask bench` installs it", jars.display());
+    let classpath = std::env::join_paths([jars.join("*"), classes.clone()])?;
     let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
     if modified(&classes.join("Bench.class")) <= modified(&source) {
         run(Command::new("javac").arg("-cp").arg(&classpath).arg("-d").arg(classes).arg(source))?;
