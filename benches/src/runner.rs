@@ -16,6 +16,8 @@ use crate::suite::{Section, Suite};
 /// The environment variable that sets the duration of a measurement.
 const SECONDS_VARIABLE: &str = "BENCH_SECONDS";
 const BRIEF_SECONDS: &str = "1.5";
+/// The time after which a measurement fails. It must suffice to build a Rust peer.
+const TIME_LIMIT: &str = "15m";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Runner {
@@ -32,7 +34,7 @@ pub(crate) struct Runner {
     /// Run only the rows whose title contains this text; may be repeated.
     #[arg(long, value_name = "TEXT", requires = "brief")]
     matching: Vec<String>,
-    /// Number of times to repeat each measurement.
+    /// Number of times to repeat each row, unless `suite.toml` marks it `once`.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Directory for the report, its charts and the raw results.
@@ -59,7 +61,7 @@ impl Runner {
         let (mut results, mut failures) = (Results::load(&path)?, 0);
         let machine = self.describe_machine(directory)?;
         for run in 1..=if self.quick { 1 } else { self.rounds } {
-            for scenario in sections.iter().flat_map(Section::commands) {
+            for scenario in sections.iter().flat_map(|section| section.commands_in_round(run)) {
                 if results.contains(&scenario, run) {
                     continue;
                 }
@@ -124,7 +126,9 @@ impl Runner {
 
     fn command(&self, scenario: &str, directory: &Path) -> Result<Command> {
         let program = env::current_exe()?;
-        let mut command = Command::new(&program);
+        // `timeout` also kills the brokers that the workload has started.
+        let mut command = Command::new("timeout");
+        command.args(["--verbose", "--signal=KILL", TIME_LIMIT]).arg(&program);
         command.args(scenario.split(' ')).arg("--directory").arg(directory);
         if self.brief {
             command.env(SECONDS_VARIABLE, env::var_os(SECONDS_VARIABLE).unwrap_or(BRIEF_SECONDS.into()));

@@ -22,6 +22,8 @@ const PEERS: &[&str] = &[
     "ruststream",
     "spring",
 ];
+/// The words that mark a command as needing more than this program.
+const NOT_BRIEF: &[&str] = &["cluster", "mqtt", "orders", "stomp", "takeover"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -69,6 +71,8 @@ pub(crate) struct Row {
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,
+    /// Whether only the first round measures the row, because it is slow or varies little.
+    pub(crate) once: bool,
     /// The name under which the report's conclusions quote the score, in braces.
     pub(crate) quoted_as: Option<String>,
 }
@@ -110,19 +114,27 @@ impl Section {
     /// Returns the section's benchmark commands in execution order. Each Corriere measurement is directly
     /// followed by its baseline measurements.
     pub(crate) fn commands(&self) -> Vec<String> {
-        let rows = self.rows.iter().flat_map(|row| [&row.ours].into_iter().chain(&row.baselines)).cloned();
+        let rows = self.rows.iter().flat_map(Row::commands);
         let charts =
             self.charts.iter().flat_map(|chart| chart.lines.iter().flat_map(|line| chart.commands(line)));
         rows.chain(charts).chain(self.ratios.clone()).collect()
     }
 
-    /// Removes the charts, every measurement of another broker or client, and the clusters and MQTT, which
-    /// the stand-in server lacks.
+    /// Returns the commands of a round, starting at 1. Only the first round measures the charts and the ratios.
+    pub(crate) fn commands_in_round(&self, round: u32) -> Vec<String> {
+        if round == 1 {
+            return self.commands();
+        }
+        self.rows.iter().filter(|row| !row.once).flat_map(Row::commands).collect()
+    }
+
+    /// Removes the charts, every measurement of another broker or client, and the clusters, standbys and
+    /// protocols that the stand-in server lacks.
     pub(crate) fn keep_only_corriere(&mut self) {
         let is_peer = |command: &String| command.split(' ').any(|word| PEERS.contains(&word));
         self.charts.clear();
-        self.rows.retain(|row| !is_peer(&row.ours) && !row.ours.starts_with("cluster "));
-        self.rows.retain(|row| !row.ours.contains("mqtt"));
+        self.rows.retain(|row| !is_peer(&row.ours));
+        self.rows.retain(|row| !row.ours.split(' ').any(|word| NOT_BRIEF.contains(&word)));
         for row in &mut self.rows {
             if row.baselines.iter().any(is_peer) {
                 row.baselines.clear();
@@ -131,6 +143,12 @@ impl Section {
             }
         }
         self.rows.dedup_by(|row, previous| row.baselines.is_empty() && row.title == previous.title);
+    }
+}
+
+impl Row {
+    fn commands(&self) -> impl Iterator<Item = String> {
+        [&self.ours].into_iter().chain(&self.baselines).cloned()
     }
 }
 

@@ -10,7 +10,7 @@ use corriere::prelude::*;
 use serde_json::{Value, json};
 
 use super::options::ServerKind;
-use super::programs::{built, free_address, java};
+use super::programs::{corriere_server, free_address, java};
 use crate::process::Background;
 
 const LOCK_INTERVAL_MILLIS: u64 = 100;
@@ -49,7 +49,7 @@ pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value>
 fn start(kind: ServerKind, url: &str, directory: &Path) -> Result<Background> {
     if kind == ServerKind::Corriere {
         Background::spawn(
-            Command::new(built("../dist/corriere")?)
+            Command::new(corriere_server()?)
                 .args(["broker", "--standby", "--admin=off", "--listen", url, "--data"])
                 .arg(directory)
                 .env("CORRIERE__BROKER__LOCK_ACQUIRE_INTERVAL", format!("{LOCK_INTERVAL_MILLIS}ms"))
