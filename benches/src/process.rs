@@ -3,6 +3,8 @@
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 /// A child process that is killed with SIGKILL on drop.
@@ -13,6 +15,13 @@ impl Background {
     pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         child.map(Self).with_context(|| format!("cannot run {command:?}"))
+    }
+
+    /// Sends SIGTERM, and waits for the process to exit.
+    pub(crate) fn terminate(mut self) -> Result<()> {
+        kill(Pid::from_raw(self.0.id().try_into()?), Signal::SIGTERM)?;
+        self.0.wait()?;
+        Ok(())
     }
 }
 

@@ -23,7 +23,7 @@ const PEERS: &[&str] = &[
     "spring",
 ];
 /// The words that mark a command as needing more than this program.
-const NOT_BRIEF: &[&str] = &["cluster", "mqtt", "orders", "stomp", "takeover"];
+const NOT_BRIEF: &[&str] = &["cluster", "instructions", "mqtt", "orders", "stomp", "takeover"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -128,8 +128,8 @@ impl Section {
         self.rows.iter().filter(|row| !row.once).flat_map(Row::commands).collect()
     }
 
-    /// Removes the charts, every measurement of another broker or client, and the clusters, standbys and
-    /// protocols that the stand-in server lacks.
+    /// Removes the charts, every measurement of another broker or client, and the rows that need the real
+    /// server or another program.
     pub(crate) fn keep_only_corriere(&mut self) {
         let is_peer = |command: &String| command.split(' ').any(|word| PEERS.contains(&word));
         self.charts.clear();

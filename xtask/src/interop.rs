@@ -173,6 +173,14 @@ pub(crate) fn install_for_benchmarks(workspace: &Workspace) -> Result<()> {
     install_kafka(workspace)
 }
 
+/// Installs valgrind if it is missing. It is not among [`PACKAGES`], because no test needs it.
+pub(crate) fn install_valgrind(shell: &Shell) -> Result<()> {
+    if succeeds(&cmd!(shell, "valgrind --version")) {
+        return Ok(());
+    }
+    install(shell, &["valgrind"]).context("install valgrind and try again")
+}
+
 /// Installs the JDK and ActiveMQ's client if they are missing.
 pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {

@@ -87,14 +87,21 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    interop::install_for_benchmarks(workspace)?;
+    // Counting instructions needs neither the peers nor the server.
+    let needs_servers = args.first().is_none_or(|workload| workload != "instructions");
+    interop::install_valgrind(&workspace.shell)?;
+    if needs_servers {
+        interop::install_for_benchmarks(workspace)?;
+    }
     // Applications are measured with Cargo's default release settings, and the server as it is deployed.
     workspace
         .cargo(
             "build --profile bench -p corriere-benches --bins -p corriere-examples --example order_pipeline",
         )
         .run()?;
-    workspace.cargo("build --profile dist -p corriere-server").run()?;
+    if needs_servers {
+        workspace.cargo("build --profile dist -p corriere-server").run()?;
+    }
     let runner = workspace.metadata.target_directory.join("release/corriere-bench");
     Ok(workspace.shell.cmd(runner).args(args).run()?)
 }

@@ -20,6 +20,9 @@ pub(crate) struct Shape {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 3.0, env = "BENCH_SECONDS")]
     pub(crate) seconds: f64,
+    /// Send this many messages from each producer after the warm-up, however long that takes.
+    #[arg(long = "messages", value_name = "COUNT")]
+    pub(crate) messages_each: Option<u32>,
     /// Duration of the warm-up, in seconds. Raised to at least 4 s if the client or the broker runs on a JVM.
     #[arg(long, default_value_t = 0.5)]
     pub(crate) warm_up: f64,
@@ -53,7 +56,27 @@ pub(crate) trait Producer: Send + 'static {
     fn send(&mut self, stamp: Stamp) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// Warms up, sends for the configured duration and waits until `meter` has recorded every message.
+/// How long each producer sends.
+#[derive(Clone, Copy, Debug)]
+enum Length {
+    Until(Instant),
+    Messages(u32),
+}
+
+impl Length {
+    fn seconds(seconds: f64) -> Self {
+        Self::Until(Instant::now() + Duration::from_secs_f64(seconds))
+    }
+
+    fn is_reached(self, now: Instant, sent: u32) -> bool {
+        match self {
+            Self::Until(end) => now >= end,
+            Self::Messages(count) => sent >= count,
+        }
+    }
+}
+
+/// Warms up, sends for the configured length and waits until `meter` has recorded every message.
 pub(crate) async fn run<P: Producer>(
     shape: &Shape,
     meter: &'static Meter,
@@ -61,22 +84,26 @@ pub(crate) async fn run<P: Producer>(
 ) -> Result<Value> {
     let first = |producer| Stamp { producer, sequence: 0, sent_ns: 0 };
     let mut producers = producers.into_iter().zip((0..).map(first)).collect();
-    run_phase(shape, meter, &mut producers, Duration::from_secs_f64(shape.warm_up)).await?;
-    run_phase(shape, meter, &mut producers, Duration::from_secs_f64(shape.seconds)).await
+    run_phase(shape, meter, &mut producers, Length::seconds(shape.warm_up)).await?;
+    let length = match shape.messages_each {
+        Some(count) => Length::Messages(count),
+        None => Length::seconds(shape.seconds),
+    };
+    run_phase(shape, meter, &mut producers, length).await
 }
 
 async fn run_phase<P: Producer>(
     shape: &Shape,
     meter: &'static Meter,
     producers: &mut Vec<(P, Stamp)>,
-    duration: Duration,
+    length: Length,
 ) -> Result<Value> {
     let Shape { batch, rate, .. } = *shape;
     let (start, mut tasks) = (Instant::now(), JoinSet::new());
     for (mut producer, mut stamp) in producers.drain(..) {
         let task = async move {
             let (mut now, mut sent) = (start, 0);
-            while now < start + duration {
+            while !length.is_reached(now, sent) {
                 meter.reserve(batch).await?;
                 now = match rate {
                     Some(rate) => wait_until(start + Duration::from_secs_f64(f64::from(sent) / rate)),

@@ -66,6 +66,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .args(load.json.then_some("--json"))
         .args(pipeline.map(|pipeline| format!("--pipeline={}", pipeline.get_name())))
         .args(shape.persistent.then_some("--persistent"))
+        .args(shape.messages_each.map(|count| format!("--messages={count}")))
         .args(shape.rate.map(|rate| format!("--rate={rate}")))
         .args(shape.url.map(|url| format!("--url={url}{query}")))
         .args(load.database.map(|url| format!("--database={url}")))

@@ -4,6 +4,7 @@ mod backlog;
 mod broker;
 mod cluster;
 mod framework;
+mod instructions;
 mod load;
 mod mqtt;
 mod nats;
@@ -41,6 +42,8 @@ pub(crate) use programs::SERVER_VARIABLE;
 pub(crate) enum Workload {
     /// Measure throughput and latency from a template to a listener.
     Load(Load),
+    /// Count the instructions and the allocations per message of each layer, with callgrind.
+    Instructions(instructions::Options),
     /// Fill a queue, then drain it with one listener.
     Drain {
         messages: u32,
@@ -135,6 +138,7 @@ impl Workload {
     pub(crate) async fn run(self, directory: &Path) -> Result<Value> {
         match self {
             Self::Load(load) => load::measure(load, directory).await,
+            Self::Instructions(options) => instructions::measure(&options, directory),
             Self::Drain { messages, load } => framework::drain(&load, directory, messages).await,
             Self::GroupCommit { writer, shape } => {
                 let duration = Duration::from_secs_f64(shape.seconds);

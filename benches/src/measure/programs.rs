@@ -117,7 +117,7 @@ impl Server {
 }
 
 /// Starts a server and waits until it listens on `address`. Returns the process and the time that it took.
-fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Duration)> {
+pub(super) fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Duration)> {
     let start = Instant::now();
     let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
     while TcpStream::connect(address).is_err() {
