@@ -113,7 +113,7 @@ impl Drop for Debit {
 }
 
 /// What an admitted message owes. `Machine::charge` attaches it to the message once that is routed.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Ticket {
     pub(crate) memory: Option<Arc<Debit>>,
     /// The debit of a message that was accepted earlier.

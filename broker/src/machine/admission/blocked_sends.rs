@@ -51,14 +51,18 @@ pub(crate) enum Origin {
     Due,
     /// An import or a copy. Only the limits of the whole broker apply.
     Operator,
+    /// A batch of retained messages for one new subscription. Their topics have accepted them before, so no destination's
+    /// limits apply. The batch adds `store_bytes` to the store, and may overdraw if its consumer has nothing else.
+    Replay { store_bytes: u64, is_awaited: bool },
 }
 
 /// The attributes of a message that decide whether it is admitted.
 #[derive(Clone, Debug)]
 pub(crate) struct Demand {
     pub(crate) destination: Destination,
-    /// The message, on which the recipients of `destination` can depend.
-    pub(crate) message: Arc<Message>,
+    /// The message, on which the recipients of `destination` can depend. `None` for a replay, whose messages are loaded
+    /// only once they are admitted.
+    pub(crate) message: Option<Arc<Message>>,
     pub(crate) size: u64,
     pub(crate) origin: Origin,
     pub(crate) sender: ConnectionKey,
@@ -75,7 +79,7 @@ impl Demand {
         origin: Origin,
     ) -> Self {
         let (size, user) = (message.size() as u64, owner.unwrap_or_default().into());
-        Self { destination, message, size, origin, sender: NO_CONNECTION, user }
+        Self { destination, message: Some(message), size, origin, sender: NO_CONNECTION, user }
     }
 }
 

@@ -26,11 +26,13 @@ pub(crate) struct Replay {
     pub(crate) last_id: StoredId,
     /// The fact of a replay whose persistent copies are stored.
     pub(crate) fact: Option<FactKey>,
+    /// The most topics of the next batch. It falls to 1 if a batch is not admitted, and grows with each replayed topic.
+    pub(crate) max_topics: usize,
 }
 
 impl Replay {
     pub(crate) fn new(filter: Destination, last_id: StoredId) -> Self {
-        Self { filter, selector: None, after: None, last_id, fact: None }
+        Self { filter, selector: None, after: None, last_id, fact: None, max_topics: usize::MAX }
     }
 
     pub(crate) fn to_fields(&self) -> Fields {
@@ -48,6 +50,7 @@ impl Replay {
             after: fields.option(FieldReader::shared_text)?,
             selector: None,
             fact: Some(fact),
+            max_topics: usize::MAX,
         })
     }
 }

@@ -47,7 +47,11 @@ pub(crate) struct ReplayBatch {
     pub(crate) paged_out: Vec<Arc<str>>,
     /// `None` if the replay is complete.
     pub(crate) rest: Option<Replay>,
-    /// Whether the next message must wait for a write, or for room in the store.
+    /// The size of the messages, including those that must be loaded.
+    pub(crate) bytes: u64,
+    /// What the copies of those messages add to the store.
+    pub(crate) store_bytes: u64,
+    /// Whether the next message must wait for a write.
     pub(crate) is_blocked: bool,
     /// The work of finding and copying the messages.
     pub(crate) cost: u64,
@@ -519,18 +523,13 @@ impl RetainedMessages {
         (found.into_iter().map(|(_, message)| message).collect(), is_complete)
     }
 
-    /// Returns the next flagged messages of `replay`. Those that must be stored need at most `store_bytes` together.
-    pub(crate) fn continue_replay(
-        &self,
-        replay: &Replay,
-        max_topics: usize,
-        mut store_bytes: u64,
-    ) -> ReplayBatch {
+    /// Returns the next flagged messages of `replay`.
+    pub(crate) fn continue_replay(&self, replay: &Replay, max_topics: usize) -> ReplayBatch {
         let mut batch = ReplayBatch { cost: NAME_COST, ..ReplayBatch::default() };
-        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        let mut found = BTreeMap::new();
         let (mut rest, mut is_complete) = (replay.clone(), true);
         for (index, history) in self.candidates(&replay.filter, replay.after.as_deref()).enumerate() {
-            if index == max_topics || bytes >= BATCH_BYTES {
+            if index == max_topics.min(replay.max_topics) || batch.bytes >= BATCH_BYTES {
                 is_complete = false;
                 break;
             }
@@ -538,21 +537,19 @@ impl RetainedMessages {
             let wants =
                 |ids: RetainedIds| ids.routed <= replay.last_id && replay.filter.includes(&history.topic);
             let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
-            let needed = match flagged {
-                Some(flagged) if flagged.is_persistent && replay.fact.is_some() => flagged.size + ENTRY_BYTES,
-                _ => 0,
-            };
             // An incoming message that was routed before the filter was bound can reach it only through the replay. A
             // later one could overtake the copy of the message that it replaces.
             let awaits_write =
                 history.incoming.first().is_some_and(|(ids, _)| flagged.is_some() || wants(*ids));
-            if awaits_write || needed > store_bytes {
+            if awaits_write {
                 (batch.is_blocked, is_complete) = (true, false);
                 break;
             }
-            store_bytes -= needed;
             if let Some(flagged) = flagged {
-                bytes += flagged.size;
+                batch.bytes += flagged.size;
+                if flagged.is_persistent && replay.fact.is_some() {
+                    batch.store_bytes += flagged.size + ENTRY_BYTES;
+                }
                 match &flagged.body {
                     None => batch.paged_out.push(history.topic.shared_name()),
                     Some(body) if batch.paged_out.is_empty() => {
@@ -565,6 +562,7 @@ impl RetainedMessages {
             }
             if batch.paged_out.is_empty() {
                 rest.after = Some(history.topic.shared_name());
+                rest.max_topics = rest.max_topics.saturating_add(1);
             }
         }
         if !is_complete || !batch.paged_out.is_empty() {

@@ -56,7 +56,7 @@ impl Machine {
         let is_from_handler = self.clients.session_has_unacked(request.producer_key());
         Some(Demand {
             destination: send.message.headers().destination.clone().expected()?,
-            message: Arc::clone(&send.message),
+            message: Some(Arc::clone(&send.message)),
             size: send.message.size() as u64,
             origin: if is_from_handler { Origin::Handler } else { Origin::Producer },
             sender: request.connection,

@@ -15,8 +15,8 @@ use crate::machine::accounts::{OVERDRAFT_FACTOR, Ticket, overdraft_ceiling};
 use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::cache::ENTRY_BYTES;
-use crate::machine::ids::{ConnectionKey, QueueKey, Target};
-use crate::machine::queue::{Backlog, Queue};
+use crate::machine::ids::{ConnectionKey, Target};
+use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::policy::FullPolicy;
 
@@ -40,7 +40,10 @@ impl Machine {
         }
         let store_payer = self.check_store_share(whole)?;
         let demand = &self.deciding_demand(whole);
-        let target = self.destinations.find(&demand.destination);
+        let target = match demand.origin {
+            Origin::Replay { .. } => None,
+            _ => self.destinations.find(&demand.destination),
+        };
         if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
             return Err(limit);
         }
@@ -70,14 +73,17 @@ impl Machine {
 
     /// Admits a message that has no client to block. If it does not fit, starts to make room for the caller's next attempt.
     pub(super) fn admit_internal(&mut self, demand: &Demand) -> Result<Ticket, Limit> {
-        if demand.origin != Origin::Due && self.is_store_full_for(demand.sender, &demand.message) {
+        if demand.origin != Origin::Due
+            && self.admission.store_full_reason().is_some()
+            && self.is_stored(demand)
+        {
             return Err(Limit::StoreFull);
         }
         let limit = match self.admit(demand, false) {
             Ok(ticket) => return Ok(ticket),
             Err(limit) => limit,
         };
-        if demand.origin != Origin::Operator
+        if !matches!(demand.origin, Origin::Operator | Origin::Replay { .. })
             && let Some(ticket) = self.evict_for(demand, limit)
         {
             return Ok(ticket);
@@ -86,29 +92,17 @@ impl Machine {
         Err(limit)
     }
 
-    /// The form of [`Self::admit`] for a batch of retained messages, which are not loaded until there is room for their
-    /// copies in the subscription `queue`. Returns the bytes that the batch may add to the store.
-    pub(super) fn admit_copies(&self, queue: QueueKey, user: &str, max_backlog: u64) -> Result<u64, Limit> {
-        let backlog = self.destinations.backlog(queue).map_or(0, Backlog::len);
-        if backlog >= max_backlog {
-            return Err(Limit::DestinationLength(max_backlog));
-        }
-        let is_awaited = backlog + self.destinations.incoming(Target::Queue(queue)) == 0;
-        let ceiling = if is_awaited { overdraft_ceiling(self.cache.limit(), 0) } else { self.cache.limit() };
-        if self.cache.used() >= ceiling {
-            return Err(Limit::BrokerMemory);
-        }
-        if self.admission.store_full_reason().is_some() {
-            return Ok(0);
-        }
-        // Stored copies can be paged out, so without the ceiling a user who may only read could fill the disk.
-        Ok(ceiling.saturating_sub(self.store_account.used(user)).min(self.store_account.remaining(user)))
-    }
-
     /// Warns that a message of the broker's own must wait for `limit`, unless a write is about to make room.
     pub(super) fn warn_waiting(&mut self, demand: &Demand, limit: Limit, action: &str) {
         if self.due_policy(demand, limit).is_some() {
             self.warn_full(&demand.destination, limit, action);
+        }
+    }
+
+    fn is_stored(&self, demand: &Demand) -> bool {
+        match demand.origin {
+            Origin::Replay { store_bytes, .. } => store_bytes > 0,
+            _ => demand.message.as_ref().is_some_and(|message| self.needs_store(demand.sender, message)),
         }
     }
 
@@ -158,16 +152,15 @@ impl Machine {
     /// an empty list if the send does not fan out.
     pub(super) fn split_demand(&mut self, demand: &Demand) -> Vec<Demand> {
         let (to, mut parts) = (&demand.destination, Vec::new());
-        if to.is_physical() && self.destinations.is_direct(to) {
+        if demand.message.is_none() || (to.is_physical() && self.destinations.is_direct(to)) {
             return parts;
         }
         for member in to.members() {
             // A queue that does not select the message must neither block it nor drop others for it.
-            let routes = self.destinations.routes(&member, Some(&demand.message));
+            let routes = self.destinations.routes(&member, demand.message.as_deref());
             self.context.budget().charge(routes.cost);
             for (destination, _) in routes.recipients {
-                let (message, user) = (Arc::clone(&demand.message), demand.user.clone());
-                parts.push(Demand { destination, message, user, ..*demand });
+                parts.push(Demand { destination, ..demand.clone() });
             }
         }
         parts
@@ -185,24 +178,34 @@ impl Machine {
 
     /// Returns the user whose share of the store a message needs, if the store is short.
     pub(super) fn store_payer(&self, demand: &Demand) -> Option<Arc<str>> {
-        let pays = self.store_account.share().is_some()
-            && demand.origin != Origin::Due
-            && self.needs_store(demand.sender, &demand.message);
+        let pays =
+            self.store_account.share().is_some() && demand.origin != Origin::Due && self.is_stored(demand);
         pays.then(|| Arc::clone(&demand.user))
     }
 
     /// Checks a send against its user's share of the store, with the same overdraft as for memory.
     /// Returns the user who pays, if any.
     fn check_store_share(&mut self, demand: &Demand) -> Result<Option<Arc<str>>, Limit> {
-        let Some(share) = self.store_account.share() else { return Ok(None) };
-        self.charge_store_check(&demand.message);
+        if let Origin::Replay { store_bytes: bytes @ 1.., is_awaited } = demand.origin {
+            // Copies are charged even while the store has room, or a user who may only read could fill the disk.
+            let (user, limit) = (&demand.user, self.cache.limit());
+            let ceiling = if is_awaited { overdraft_ceiling(limit, 0) } else { limit };
+            if self.store_account.used(user) + bytes > ceiling || bytes > self.store_account.remaining(user) {
+                return Err(Limit::StoreShare(self.store_account.share().unwrap_or(ceiling)));
+            }
+            return Ok(Some(Arc::clone(user)));
+        }
+        let (Some(share), Some(message)) = (self.store_account.share(), &demand.message) else {
+            return Ok(None);
+        };
+        self.charge_store_check(message);
         let Some(user) = self.store_payer(demand) else { return Ok(None) };
         let bytes = demand.size + ENTRY_BYTES;
         if bytes <= self.store_account.remaining(&user) {
             return Ok(Some(user));
         }
         let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
-        for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
+        for recipient in self.destinations.recipients_of(&demand.destination, demand.message.as_deref()) {
             cost += ADMISSION_COST;
             let Some(target) = self.destinations.find(&recipient) else { continue };
             let queued = self.destinations.queues_of(target).map(Queue::charged_bytes).max().unwrap_or(0);
@@ -250,7 +253,7 @@ impl Machine {
             return true;
         }
         let held = target.map_or(0, |target| self.cache.used_by(target));
-        let is_awaited = demand.origin == Origin::Handler
+        let is_awaited = matches!(demand.origin, Origin::Handler | Origin::Replay { is_awaited: true, .. })
             || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
         is_awaited && self.cache.used() + demand.size <= overdraft_ceiling(self.cache.limit(), held)
     }
@@ -258,6 +261,8 @@ impl Machine {
     /// Returns the bytes that a message would take from its user's share of memory, or `None` if it does not fit. The
     /// fullest of its recipients holds `held` bytes.
     pub(super) fn memory_share_for(&self, demand: &Demand, held: u64) -> Option<u64> {
+        // A replay leaves the share to its user's sends.
+        let message = demand.message.as_deref()?;
         // A full destination must not take the share from its user's other destinations.
         if held > 0 && held + demand.size > self.cache.terms().share_of(&demand.user) / DESTINATIONS_PER_SHARE
         {
@@ -265,7 +270,7 @@ impl Machine {
         }
         // Every subscription counts, because the selectors may be evaluated only in a later step.
         let mut entries = 0_u64;
-        for recipient in self.destinations.recipients_of(&demand.destination, Some(&demand.message)) {
+        for recipient in self.destinations.recipients_of(&demand.destination, Some(message)) {
             entries += self.destinations.find(&recipient).map_or(1, |it| self.destinations.queue_count(it));
         }
         let bytes = demand.size + ENTRY_BYTES * entries.saturating_sub(1);

@@ -12,14 +12,15 @@ use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
 use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId};
 
 use crate::machine::accounts::Ticket;
+use crate::machine::admission::{Demand, Origin};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
 use crate::machine::errors::Expected;
 use crate::machine::facts::{FactKey, MailboxPart};
-use crate::machine::ids::{QueueKey, Target};
+use crate::machine::ids::{NO_CONNECTION, QueueKey, Target};
 use crate::machine::mailboxes::Filter;
-use crate::machine::queue::Queue;
+use crate::machine::queue::{Backlog, Queue};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::timers::Timer;
@@ -57,9 +58,9 @@ impl Machine {
         if mailbox.is_durable {
             replay.fact = Some(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)));
             // A replay needs no fact if it can finish at once without any room in the store.
-            let trial = self.retained.continue_replay(&replay, self.context.limits().replay_topics, 0);
+            let trial = self.retained.continue_replay(&replay, self.context.limits().replay_topics);
             self.context.budget().charge(trial.cost);
-            if trial.rest.is_none() && !had_fact {
+            if trial.rest.is_none() && trial.store_bytes == 0 && !had_fact {
                 replay.fact = None;
             }
         }
@@ -82,16 +83,35 @@ impl Machine {
                 None => (Arc::default(), u64::MAX),
             };
         while let Some((key, replay)) = self.replays.pop(queue) {
-            let Ok(store_bytes) = self.admit_copies(queue, &user, max_backlog) else {
+            let backlog = self.destinations.backlog(queue).map_or(0, Backlog::len);
+            if backlog >= max_backlog {
                 self.replays.insert(key, replay);
                 return self.retry_replays(queue);
-            };
-            let mut batch =
-                self.retained.continue_replay(&replay, self.context.limits().replay_topics, store_bytes);
+            }
+            let mut batch = self.retained.continue_replay(&replay, self.context.limits().replay_topics);
             self.context.budget().charge(batch.cost);
+            let is_awaited = backlog + self.destinations.incoming(Target::Queue(queue)) == 0;
+            let demand = Demand {
+                destination: replay.filter.clone(),
+                message: None,
+                size: batch.bytes,
+                origin: Origin::Replay { store_bytes: batch.store_bytes, is_awaited },
+                sender: NO_CONNECTION,
+                user: Arc::clone(&user),
+            };
+            let admitted =
+                if batch.bytes == 0 { Ok(Ticket::default()) } else { self.admit_internal(&demand) };
+            let Ok(ticket) = admitted else {
+                let is_smallest = replay.max_topics == 1;
+                self.replays.insert(key, Replay { max_topics: 1, ..replay });
+                if is_smallest {
+                    return self.retry_replays(queue);
+                }
+                continue;
+            };
             let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
             if replay.fact.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
-                self.write_replay(key, replay, batch, &user);
+                self.write_replay(key, replay, batch, &ticket);
             } else {
                 self.enqueue_replay(key, &replay, batch);
             }
@@ -169,7 +189,7 @@ impl Machine {
     }
 
     /// Stores the persistent copies of `batch`, atomically with moving the replay's fact past them.
-    fn write_replay(&mut self, key: (QueueKey, u64), start: Replay, batch: ReplayBatch, user: &Arc<str>) {
+    fn write_replay(&mut self, key: (QueueKey, u64), start: Replay, batch: ReplayBatch, ticket: &Ticket) {
         let queue = key.0;
         let Some(topic) = self.destinations.queue(queue).map(Queue::target).expected() else { return };
         self.replays.begin_write(key, &start);
@@ -180,7 +200,7 @@ impl Machine {
             }
             let copy = self.cache.insert(message, topic);
             let mut routed = self.routed_to(Target::Queue(queue), copy);
-            self.charge(Ticket { store_payer: Some(Arc::clone(user)), ..Ticket::default() }, &mut routed);
+            self.charge(ticket.clone(), &mut routed);
             // A full store rejects a copy, and duplicate detection ignores its message id.
             appends.extend(self.destinations.append_operation(&routed, EnqueueReason::Copied, || None));
             copies.push((name, routed));
