@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::StoredId;
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::destinations::{ReplayWrite, RetainedIds, Swap};
-use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
+use super::ids::{ConsumerKey, EntryKey, QueueKey, RequestId, TransactionKey};
 use super::mailboxes::MailboxWrite;
-use super::scheduler::Firing;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
 use super::transfers::RemovedEntry;
+use super::usage::UsageToken;
 
 #[derive(Debug)]
 pub(crate) enum OnStored {
@@ -58,6 +58,23 @@ pub(crate) enum OnStored {
     ConsumerOpened { consumer: ConsumerKey, request: RequestId },
     /// Finish a transaction's commit or prepare request.
     Decision { transaction: TransactionKey, decision: Decision, request: RequestId },
+}
+
+/// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
+/// complete.
+#[derive(Debug)]
+pub(crate) struct Firing {
+    pub(crate) job: EntryKey,
+    /// The message to enqueue, or `None` if it was scheduled for a temporary destination that no longer
+    /// exists.
+    pub(crate) routed: Option<RoutedMessage>,
+    /// The time of the scheduled message's next delivery, or `None` if this delivery is the last.
+    pub(crate) next: Option<Timestamp>,
+    /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
+    pub(crate) newest_subscription: Option<QueueKey>,
+    /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The scheduler uses
+    /// that queue's consumer count to limit the number of deliveries in progress.
+    pub(crate) _usage: UsageToken,
 }
 
 impl Continuation for OnStored {

@@ -19,7 +19,7 @@ use super::ids::{ConnectionKey, transaction_key};
 use super::mailboxes::Mailboxes;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
-use super::scheduler::Scheduler;
+use super::scheduler::{Scheduler, SchedulerStep};
 use super::store_writes::StoreWrites;
 use super::tasks::Tasks;
 use super::timers::Timers;
@@ -126,6 +126,18 @@ impl Machine {
         self.context.set_limits(limits);
         self.writes.set_max_operations(limits.batch_operations);
         self
+    }
+
+    pub(super) fn scheduler(&mut self) -> SchedulerStep<'_> {
+        SchedulerStep {
+            scheduler: &mut self.scheduler,
+            context: &mut self.context,
+            timers: &mut self.timers,
+            tasks: &mut self.tasks,
+            destinations: &mut self.destinations,
+            pager: &mut self.pager,
+            writes: &mut self.writes,
+        }
     }
 
     /// Returns the statistics of a destination. For a topic, the statistics are summed over all its

@@ -250,7 +250,7 @@ impl Machine {
     fn apply_action(&mut self, request: RequestId, action: &AdminAction, at: EntryKey, message: &Message) {
         let destination = match action {
             AdminAction::Purge => {
-                self.scheduler.suspended().remove(at);
+                self.scheduler().on_purged(at);
                 self.discard(at, DiscardReason::Purged);
                 return self.transfers.count(request, |counts| counts.done += 1);
             }

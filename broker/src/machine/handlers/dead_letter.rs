@@ -58,7 +58,7 @@ impl Machine {
 
     pub(super) fn expire(&mut self, at: EntryKey) {
         // The expiration of a scheduled job is the time of its first delivery.
-        if !self.wake_job(at, EntryState::Ready) {
+        if !self.scheduler().wake(at, EntryState::Ready) {
             self.move_to_dlq(at, None);
         }
     }

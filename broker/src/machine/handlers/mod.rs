@@ -23,7 +23,6 @@ mod work_list;
 mod browse;
 mod dead_letter;
 mod enqueue;
-mod job_pages;
 mod last_value;
 mod page_in;
 mod pages;

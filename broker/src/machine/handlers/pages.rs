@@ -84,10 +84,14 @@ impl Machine {
         let EntryKey { queue, position: start } = page.0;
         let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
-        self.index_scanned_jobs(page.0, &messages);
+        self.scheduler().index_scanned_jobs(page.0, &messages);
         // Browsers and admin requests need every entry, but the scheduler needs only the jobs that are due next.
         let needs_all = waiters.iter().any(|waiter| !matches!(waiter, ScanWaiter::JobIds(_)));
-        let distant = if needs_all { Vec::new() } else { self.split_off_distant_jobs(queue, &mut messages) };
+        let distant = if needs_all {
+            Vec::new()
+        } else {
+            self.scheduler().split_off_distant_jobs(queue, &mut messages)
+        };
         for (sequence, message) in messages {
             self.restore_unloaded(queue.at(start.with_sequence(sequence)), &message);
         }
@@ -150,7 +154,7 @@ impl Machine {
     pub(super) fn restore_unloaded(&mut self, at: EntryKey, message: &RecoveredMessage) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
         queue.restore_unloaded(at.position, message, self.context.moment());
-        if !self.is_imminent_job(at) {
+        if !self.scheduler().is_imminent_job(at) {
             self.pager.mark_unloadable(at);
         }
         match message.expiration {

@@ -129,7 +129,7 @@ impl Machine {
 
     pub(super) fn on_redelivery_due(&mut self, at: EntryKey) {
         self.context.budget().charge(TIMER_COST);
-        if self.wake_job(at, EntryState::Delayed) {
+        if self.scheduler().wake(at, EntryState::Delayed) {
             return;
         }
         // While this timer was held back, the message may have been redelivered and delayed again.

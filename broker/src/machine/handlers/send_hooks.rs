@@ -12,8 +12,10 @@ use crate::machine::continuation::OnStored;
 use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::ConnectionKey;
 use crate::machine::mailboxes::MailboxWrite;
+use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
+use crate::schedule_guard::ScheduleGuard;
 
 /// The number of transient topics beyond which the broker removes those that are not in use.
 const MAX_TRANSIENT_TOPICS: usize = 16_384;
@@ -28,7 +30,9 @@ impl Machine {
         if self.destinations.has_forward_rules() {
             self.create_mirrors(sender, message)?;
         }
-        self.divert_if_scheduled(sender, message)?;
+        if self.scheduler.divert(message, self.context.wall(), self.destinations.last_key())? {
+            job::set_owner(Arc::make_mut(message), self.schedule_owner(sender));
+        }
         let Some(destination) = &message.headers().destination else { return Ok(()) };
         if self.mailboxes.attachment(sender).is_some() && self.is_transient(destination) {
             return Ok(());
@@ -83,6 +87,12 @@ impl Machine {
             self.retain_early(routed, &mut side);
         }
         side
+    }
+
+    /// Returns the user whose permission the messages that `connection` schedules will need.
+    pub(super) fn schedule_owner(&self, connection: ConnectionKey) -> Option<&str> {
+        self.destinations.config().schedule_guard.as_ref()?;
+        Some(self.clients.peer(connection)?.verified_user.as_deref().unwrap_or(ScheduleGuard::ANONYMOUS))
     }
 
     /// Returns whether `destination` is a missing topic that a connection with a mailbox need not pay for. A new virtual

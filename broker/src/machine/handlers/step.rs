@@ -169,7 +169,7 @@ impl Machine {
             Task::Replay(queue) => self.continue_replays(queue),
             Task::ExpireDuplicateIds => self.expire_duplicate_ids(),
             Task::CleanUp => self.clean_up(),
-            Task::ReviewSuspendedJobs => self.review_suspended_jobs(),
+            Task::ReviewSuspendedJobs => self.scheduler().review_suspended_jobs(),
             Task::Announce => _ = self.announce(),
             Task::Evict(connection) => self.evict_if_over_limit(connection),
         }
@@ -234,10 +234,7 @@ impl Machine {
                 self.handle_admin_deletion(request_id, &destination);
             }
             Input::StartCleanup => self.schedule_cleanup(),
-            Input::ResumeSchedules => {
-                self.scheduler.suspended().begin_review();
-                self.review_suspended_jobs();
-            }
+            Input::ResumeSchedules => self.scheduler().on_permissions_changed(),
             Input::Tick => {}
         }
     }

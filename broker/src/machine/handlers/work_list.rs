@@ -1,8 +1,7 @@
 //! Puts queues and consumers on the work list, which `dispatch` processes after the handlers have returned.
 
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
-use crate::machine::queue::EntryState;
+use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -28,19 +27,5 @@ impl Machine {
             self.context.schedule_turn(key);
         }
         Some(consumer.first_reserved().is_some())
-    }
-
-    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
-    /// `waiting`. Returns `false` if the entry is not a job.
-    pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
-        let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
-        let Some(queue) = queue else { return false };
-        if let Some(entry) = queue.backlog().get(at.position).filter(|entry| entry.state() == waiting) {
-            let (due, firings) = (entry.job_time(), entry.firings());
-            queue.backlog_mut().update_job(at.position, EntryState::Due, due, firings);
-            self.pager.mark_idle(at);
-            self.context.schedule_queue(queue);
-        }
-        true
     }
 }

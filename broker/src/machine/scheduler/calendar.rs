@@ -27,7 +27,7 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Calendar {
+pub(super) struct Calendar {
     zone: TimeZone,
 }
 
@@ -38,7 +38,7 @@ impl Calendar {
     }
 
     /// Returns the time of the first delivery of a message that arrives at `now`.
-    pub(crate) fn first(&self, schedule: &Schedule, now: Timestamp) -> Result<Timestamp, MessageError> {
+    pub(super) fn first(&self, schedule: &Schedule, now: Timestamp) -> Result<Timestamp, MessageError> {
         let mut start = schedule.start.map_or(now, |start| start.max(now));
         if let Some(cron) = &schedule.cron {
             start =
@@ -61,7 +61,7 @@ impl Calendar {
     ///
     /// Delivery times that have already passed are skipped, so broker downtime never causes a burst of
     /// deliveries.
-    pub(crate) fn next(
+    pub(super) fn next(
         &self,
         schedule: &Schedule,
         count: u64,
@@ -82,7 +82,7 @@ impl Calendar {
     /// Returns the new time of a delivery that was planned for `due` before the clock was set back to `now`. A
     /// recurring schedule would otherwise pause until the clock has caught up. `count` is the number of deliveries so
     /// far.
-    pub(crate) fn after_set_back(
+    pub(super) fn after_set_back(
         &self,
         schedule: &Schedule,
         count: u64,

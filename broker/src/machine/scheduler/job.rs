@@ -32,7 +32,7 @@ pub(crate) fn set_owner(job: &mut Message, owner: Option<&str>) {
 /// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the time of the
 /// first delivery. If `newest_subscription` is set, topic subscriptions newer than it do not receive the
 /// message.
-pub(crate) fn wrap(
+pub(super) fn wrap(
     message: &mut Message,
     queue: Destination,
     due: Timestamp,
@@ -83,7 +83,7 @@ pub(crate) fn listing(job: &Message, target: &Destination, due: Timestamp, firin
 
 /// Builds the message that the scheduled `job` delivers to `target`. `count` is 1 for the job's first
 /// delivery, 2 for its second, and so on.
-pub(crate) fn delivery(
+pub(super) fn delivery(
     job: &Message,
     target: &Destination,
     schedule: &Schedule,

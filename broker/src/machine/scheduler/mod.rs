@@ -1,65 +1,59 @@
-//! The state of the scheduler. See `handlers/schedule.rs` for how scheduled messages are stored and delivered.
+//! Delayed and repeated delivery.
+//!
+//! A scheduled message is wrapped as a *job* and sent to an internal job queue, one per destination.
+//! Transactions, flow control, paging and recovery therefore treat jobs like any other message. A job's
+//! expiration is set to its delivery time, so the expiry index finds due jobs even if they are not in memory.
+//!
+//! When a job is due, it *fires*: one store batch appends the message to its destination, and either removes
+//! the job or records its next delivery time. A crash can therefore neither repeat nor lose a delivery. A
+//! recurring job stays in its job queue while it fires, so it can always be listed and cancelled.
 
 mod calendar;
+mod firing;
 pub(crate) mod job;
+mod pages;
+mod search;
 mod suspended;
 
-use corriere_core::{Destination, Message, Timestamp};
+use std::sync::Arc;
 
-pub(crate) use self::calendar::{Calendar, time_zone};
-use corriere_store::{RecoveredMessage, ScanRange, StoredId};
+use corriere_core::provider::ProviderError;
+use corriere_core::schedule::ORIGINAL_JOB_ID;
+use corriere_core::{Message, Schedule, Timestamp};
+use corriere_store::StoredId;
 
+use self::calendar::Calendar;
+pub(crate) use self::calendar::time_zone;
+pub(crate) use self::firing::{DueJob, SchedulerRequest};
+pub(crate) use self::search::{JobCandidate, find_jobs};
 use self::suspended::SuspendedJobs;
-use super::cache::RoutedMessage;
-use super::ids::{EntryKey, Location, QueueKey};
-use super::queue::BrowsedMessage;
-use super::usage::UsageToken;
+use super::context::StepContext;
+use super::continuation::OnStored;
+use super::destinations::Destinations;
+use super::ids::QueueKey;
+use super::paging::Pager;
+use super::store_writes::StoreWrites;
+use super::tasks::Tasks;
+use super::timers::Timers;
 use crate::config::BrokerConfig;
-use crate::status::MessageState;
+use crate::internal;
 
-/// A job whose id has the hash that a search asked for. The caller must compare the id itself.
-#[derive(Debug)]
-pub(crate) enum JobCandidate {
-    Resident(BrowsedMessage),
-    /// The job's queue entry is not in memory. A store scan of the range returns only this job.
-    Unloaded(ScanRange, UnloadedJob),
-}
-
-#[derive(Debug)]
-pub(crate) struct UnloadedJob {
-    pub(in crate::machine) at: EntryKey,
-    pub(in crate::machine) target: Destination,
-}
-
-impl UnloadedJob {
-    /// Describes the job, given the metadata that the store has listed.
-    pub(crate) fn browsed(&self, job: &RecoveredMessage) -> BrowsedMessage {
-        BrowsedMessage {
-            location: Location { at: self.at, stored: job.stored, store_sequence: job.sequence },
-            body: None,
-            size: job.size,
-            state: MessageState::Delayed,
-            failed_deliveries: job.state.failed_deliveries,
-            job: Some((self.target.clone(), job.state.not_before.or(job.expiration).unwrap_or_default())),
-        }
-    }
-}
-
-/// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
-/// complete.
-#[derive(Debug)]
-pub(crate) struct Firing {
-    pub(crate) job: EntryKey,
-    /// The message to enqueue, or `None` if it was scheduled for a temporary destination that no longer
-    /// exists.
-    pub(crate) routed: Option<RoutedMessage>,
-    /// The time of the scheduled message's next delivery, or `None` if this delivery is the last.
-    pub(crate) next: Option<Timestamp>,
-    /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
-    pub(crate) newest_subscription: Option<QueueKey>,
-    /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The scheduler uses
-    /// that queue's consumer count to limit the number of deliveries in progress.
-    pub(crate) _usage: UsageToken,
+/// The scheduler, with the parts of the machine that it borrows for one call.
+///
+/// # Calling protocol
+///
+/// 1. Call [`Self::wake`] when the expiry or the timer of a job fires. That puts its queue on the work list.
+/// 2. Instead of dispatching that queue, call [`Self::poll`] and do what it asks.
+/// 3. Answer a [`DueJob`] with [`Self::fire`] if its message is admitted, and with [`Self::defer`] otherwise.
+/// 4. Call [`Self::on_stored`] when the write of a firing has completed.
+pub(crate) struct SchedulerStep<'a> {
+    pub(crate) scheduler: &'a mut Scheduler,
+    pub(crate) context: &'a mut StepContext,
+    pub(crate) timers: &'a mut Timers,
+    pub(crate) tasks: &'a mut Tasks,
+    pub(crate) destinations: &'a mut Destinations,
+    pub(crate) pager: &'a mut Pager,
+    pub(crate) writes: &'a mut StoreWrites<OnStored>,
 }
 
 #[derive(Debug)]
@@ -77,12 +71,27 @@ impl Scheduler {
         Self { calendar, recovered: (StoredId(0), QueueKey(0)), suspended: SuspendedJobs::default() }
     }
 
-    pub(crate) fn calendar(&self) -> &Calendar {
-        &self.calendar
-    }
-
-    pub(crate) fn suspended(&mut self) -> &mut SuspendedJobs {
-        &mut self.suspended
+    /// Turns `message` into a job if it is scheduled for later delivery, and returns whether it is. `last_queue` is the
+    /// newest queue or subscription.
+    pub(crate) fn divert(
+        &self,
+        message: &mut Arc<Message>,
+        now: Timestamp,
+        last_queue: QueueKey,
+    ) -> Result<bool, ProviderError> {
+        let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination) else {
+            return Ok(false);
+        };
+        if !schedule.has_elapsed(now) {
+            let (queue, due) = (internal::job_queue(target)?, self.calendar.first(&schedule, now)?);
+            job::wrap(Arc::make_mut(message), queue, due, schedule.is_delivery_time().then_some(last_queue));
+            return Ok(true);
+        }
+        if job::original_id(message).is_some() {
+            // A consumer that schedules the message again must get a job id of its own.
+            Arc::make_mut(message).properties_mut_unchecked().remove(ORIGINAL_JOB_ID);
+        }
+        Ok(false)
     }
 
     pub(crate) fn end_recovery(&mut self, last_id: StoredId, last_key: QueueKey) {
@@ -93,7 +102,7 @@ impl Scheduler {
     /// Later subscriptions do not receive the message. Returns `None` if `job` has no JMS delivery time.
     ///
     /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
-    pub(crate) fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
+    fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
         job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
     }
 }

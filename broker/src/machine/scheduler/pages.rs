@@ -5,9 +5,9 @@ use std::time::Duration;
 use corriere_core::Timestamp;
 use corriere_store::RecoveredMessage;
 
+use super::SchedulerStep;
 use crate::machine::ids::{EntryKey, QueueKey};
 use crate::machine::queue::{MAX_PAGE_SPAN, Queue};
-use crate::machine::state::Machine;
 
 /// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
 /// each job could need a separate store read if the jobs were not sent in order of delivery time.
@@ -16,9 +16,9 @@ const LOOKAHEAD: Duration = Duration::from_secs(60);
 /// The minimum number of overdue jobs that one read of an index page puts into memory.
 const MIN_JOBS_PER_SCAN: usize = 16;
 
-impl Machine {
+impl SchedulerStep<'_> {
     /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
-    pub(super) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
+    pub(crate) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
         if let Some(ids) = self.destinations.queue_mut(page.queue).and_then(Queue::job_ids_mut)
             && ids.mark_read(page.position)
         {
@@ -32,7 +32,7 @@ impl Machine {
     ///
     /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again when they have
     /// been delivered. This merges any number of pages in order of delivery time, in bounded memory.
-    pub(super) fn split_off_distant_jobs(
+    pub(crate) fn split_off_distant_jobs(
         &self,
         key: QueueKey,
         jobs: &mut Vec<(u64, RecoveredMessage)>,
@@ -58,7 +58,7 @@ impl Machine {
     }
 
     /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
-    pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
+    pub(crate) fn is_imminent_job(&self, at: EntryKey) -> bool {
         let Some(horizon) = self.job_horizon(at.queue) else { return false };
         self.destinations.backlog(at.queue).is_some_and(|backlog| {
             backlog.len() - backlog.pages().count() < self.resident_job_limit()
