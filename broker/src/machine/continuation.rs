@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use corriere_core::{Destination, Message, Timestamp};
 use corriere_store::StoredId;
 
@@ -9,7 +10,6 @@ use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::destinations::{ReplayWrite, RetainedIds, Swap};
 use super::ids::{ConsumerKey, EntryKey, QueueKey, RequestId, TransactionKey};
-use super::mailboxes::MailboxWrite;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
 use super::transfers::RemovedEntry;
@@ -75,6 +75,17 @@ pub(crate) struct Firing {
     /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The scheduler uses
     /// that queue's consumer count to limit the number of deliveries in progress.
     pub(crate) _usage: UsageToken,
+}
+
+/// What follows when the store has completed a write for a mailbox.
+#[derive(Debug)]
+pub(crate) enum MailboxWrite {
+    /// Set or remove an entry of the state.
+    State { mailbox: u64, key: u32, value: Option<Bytes> },
+    /// Reply to the request that has opened an existing mailbox.
+    Resumed { mailbox: u64, request: RequestId },
+    /// Enqueue the will with this number and forget it, or try again later if the write failed.
+    Will { number: u64, routed: RoutedMessage },
 }
 
 impl Continuation for OnStored {

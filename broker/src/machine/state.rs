@@ -16,7 +16,7 @@ use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages};
 use super::ids::{ConnectionKey, transaction_key};
-use super::mailboxes::Mailboxes;
+use super::mailboxes::{MailboxStep, Mailboxes};
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::scheduler::{Scheduler, SchedulerStep};
@@ -137,6 +137,22 @@ impl Machine {
             destinations: &mut self.destinations,
             pager: &mut self.pager,
             writes: &mut self.writes,
+        }
+    }
+
+    pub(super) fn mailboxes(&mut self) -> MailboxStep<'_> {
+        MailboxStep {
+            mailboxes: &mut self.mailboxes,
+            context: &mut self.context,
+            timers: &mut self.timers,
+            destinations: &mut self.destinations,
+            replays: &mut self.replays,
+            cache: &mut self.cache,
+            advisories: &mut self.advisories,
+            writes: &mut self.writes,
+            clients: &self.clients,
+            durables: &self.durables,
+            retained: &self.retained,
         }
     }
 

@@ -35,8 +35,8 @@ impl Machine {
             return;
         };
         // The consumer of a mailbox reads the topics of its filters.
-        let checked = match self.mailboxes.find(destination) {
-            Some(mailbox) => mailbox.filters().try_for_each(|it| access.check_read(&it.settings.topic)),
+        let checked = match self.mailboxes.filters(destination) {
+            Some(mut filters) => filters.try_for_each(|it| access.check_read(&it.settings.topic)),
             None => access.check_read(destination),
         };
         let Err(error) = checked else { return };

@@ -72,7 +72,7 @@ impl Machine {
                 self.context.schedule_queue(queue);
             }
         }
-        self.update_offline(key);
+        self.mailboxes().on_consumer_changed(key);
         if let Some(queue) = closed {
             self.discard_waiting(key, queue);
         }
@@ -206,7 +206,7 @@ impl Machine {
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(&destination);
         }
-        self.leave_mailbox(connection);
+        self.mailboxes().on_connection_closed(connection);
         self.advise_connection(connection, false);
         self.clients.disconnect(connection);
     }

@@ -176,7 +176,7 @@ impl Machine {
     pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
         let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
         self.report_discards_from(key, reason, pending);
-        if !self.forget_mailbox(key) {
+        if !self.mailboxes().on_queue_deleted(key) {
             self.advise_subscription_deleted(key);
         }
         if let Some(backlog) = self.destinations.delete_queue(key).expected() {

@@ -15,6 +15,7 @@ mod quota;
 mod reply;
 mod retain;
 mod routing;
+mod send_hooks;
 mod spill;
 mod warning;
 mod work_list;
@@ -33,11 +34,9 @@ mod requeue;
 mod eviction;
 mod limits;
 
-// Layer 4: the messages that the broker sends itself, and the hooks by which higher layers reach those features.
-mod mailbox_hooks;
+// Layer 4: the messages that the broker sends itself.
 mod replay;
 mod schedule;
-mod send_hooks;
 mod will;
 
 // Layer 5: consumers, transactions and destinations.

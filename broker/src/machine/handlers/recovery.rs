@@ -88,7 +88,7 @@ impl Machine {
                     durable.last_sequence,
                     &mut acks,
                 );
-                machine.recover_mailbox(name, &durable.topic, key);
+                machine.mailboxes().recover_subscription(name, &durable.topic, key);
             }
         }
         for prepared in recovered.prepared {
@@ -113,8 +113,8 @@ impl Machine {
                         .map(|id| duplicate_ids.push(id))
                 }
                 Some(FactKey::Retained(topic)) => self.retained.recover(&topic, &value, message),
-                Some(FactKey::Will(number)) => self.mailboxes.recover_will(number, &value),
-                Some(FactKey::Mailbox(number, part)) => self.recover_mailbox_part(number, part, value),
+                Some(FactKey::Will(number)) => self.mailboxes().recover_will(number, &value),
+                Some(FactKey::Mailbox(number, part)) => self.mailboxes().recover_part(number, part, value),
                 None => Err("unknown key"),
             };
             if let Err(reason) = result {
@@ -123,7 +123,7 @@ impl Machine {
         }
         self.durables.recover_renames(swaps, &mut self.destinations);
         self.recover_duplicate_ids(duplicate_ids);
-        self.finish_mailbox_recovery();
+        self.mailboxes().end_recovery();
     }
 
     fn recover_queue(

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::Subscribe;
 use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
-use corriere_store::{EnqueueReason, StoreError, StoreOperation, StoredId};
+use corriere_store::{EnqueueReason, StoreError, StoredId};
 
 use crate::machine::accounts::Ticket;
 use crate::machine::admission::{Demand, Origin};
@@ -17,9 +17,7 @@ use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
 use crate::machine::errors::Expected;
-use crate::machine::facts::{FactKey, MailboxPart};
 use crate::machine::ids::{NO_CONNECTION, QueueKey, Target};
-use crate::machine::mailboxes::Filter;
 use crate::machine::queue::{Backlog, Queue};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
@@ -27,8 +25,6 @@ use crate::machine::timers::Timer;
 
 /// How often a replay that is waiting for memory or for the store tries again, in milliseconds.
 const RETRY_MILLIS: u64 = 50;
-/// The backlog at which the replay to a mailbox waits, so that it does not make the mailbox drop live messages.
-const MAX_MAILBOX_BACKLOG: u64 = 4_096;
 
 impl Machine {
     /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
@@ -49,26 +45,6 @@ impl Machine {
         }
     }
 
-    /// Starts or restarts the replay to `filter`. Returns the fact that the caller must store, if it needs one.
-    pub(super) fn begin_replay(&mut self, number: u64, filter: &Filter) -> Option<StoreOperation> {
-        let mailbox = self.mailboxes.get(number).expected()?;
-        let key = (mailbox.queue, filter.id);
-        let had_fact = self.replays.cancel(key);
-        let mut replay = Replay::new(filter.settings.topic.clone(), self.cache.next_id());
-        if mailbox.is_durable {
-            replay.fact = Some(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)));
-            // A replay needs no fact if it can finish at once without any room in the store.
-            let trial = self.retained.continue_replay(&replay, self.context.limits().replay_topics);
-            self.context.budget().charge(trial.cost);
-            if trial.rest.is_none() && trial.store_bytes == 0 && !had_fact {
-                replay.fact = None;
-            }
-        }
-        let fact = replay.fact.as_ref().map(|fact| fact.put(replay.to_fields()));
-        self.replays.insert(key, replay);
-        fact
-    }
-
     /// Adds retained messages to a subscription until the step's budget is spent or it must wait. An offline mailbox
     /// continues when it is resumed.
     pub(super) fn continue_replays(&mut self, queue: QueueKey) {
@@ -76,12 +52,11 @@ impl Machine {
             while self.replays.pop(queue).is_some() {}
             return;
         };
-        let (user, max_backlog) =
-            match self.mailboxes.find(subscription.destination()).map(|it| it.connection) {
-                Some(Some(connection)) => (self.clients.user(connection), MAX_MAILBOX_BACKLOG),
-                Some(None) => return,
-                None => (Arc::default(), u64::MAX),
-            };
+        let Some((user, max_backlog)) =
+            self.mailboxes.replay_terms(subscription.destination(), &self.clients)
+        else {
+            return;
+        };
         while let Some((key, replay)) = self.replays.pop(queue) {
             let backlog = self.destinations.backlog(queue).map_or(0, Backlog::len);
             if backlog >= max_backlog {

@@ -15,11 +15,6 @@ use crate::machine::ids::{ConnectionKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Returns whether a send writes a fact, and so needs room in the store even if no recipient stores it.
-    fn has_fact(&self, sender: ConnectionKey, message: &Message) -> bool {
-        self.needs_store_to_retain(message) || self.mailboxes.state_entry_of(sender, message).is_some()
-    }
-
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
     /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
     /// that has a matching durable subscription.

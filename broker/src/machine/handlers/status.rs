@@ -5,7 +5,6 @@
 //! described one at a time, so that the caller can release the lock in between.
 
 use std::mem::discriminant;
-use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
@@ -186,22 +185,7 @@ impl Machine {
     }
 
     pub(crate) fn mailbox_filters(&self, client: &str, limit: usize) -> Vec<FilterStatus> {
-        let offline: LookupMap<_, _> = self.durables.offline().map(|(name, it)| (it.queue, name)).collect();
-        let mut found = Vec::new();
-        for mailbox in self.mailboxes.numbers().into_iter().filter_map(|number| self.mailboxes.get(number)) {
-            let client_id = match mailbox.connection {
-                Some(connection) => self.clients.client_id(connection),
-                None => offline.get(&mailbox.queue).map(|name| &self.durables.public_name(name).client_id),
-            };
-            let Some(client_id) = client_id.filter(|id| id.contains(client)) else { continue };
-            let room = limit - found.len();
-            found.extend(mailbox.filters().take(room).map(|filter| FilterStatus {
-                client_id: Arc::clone(client_id),
-                connection: mailbox.connection.map(|key| key.0),
-                filter: filter.settings.clone(),
-            }));
-        }
-        found
+        self.mailboxes.list_filters(client, limit, &self.clients, &self.durables)
     }
 }
 

@@ -262,11 +262,11 @@ impl Machine {
                 }
                 None => continue,
             };
-            let Some(mailbox) = self.mailboxes.find(queue.destination()) else {
+            let Some(filters) = self.mailboxes.filters(queue.destination()) else {
                 listed.push(ListedSubscription { client_id, name, destination: queue.destination().clone() });
                 continue;
             };
-            for filter in mailbox.filters() {
+            for filter in filters {
                 if let Some(name) = filter.durable_name() {
                     let (client_id, destination) = (client_id.clone(), filter.settings.topic.clone());
                     listed.push(ListedSubscription { client_id, name, destination });

@@ -57,6 +57,7 @@ impl SchedulerStep<'_> {
         }
         true
     }
+
     /// Returns what the job queue `key` needs next, so that its due messages reach `target` in order of delivery time.
     pub(crate) fn poll(&mut self, key: QueueKey, target: &Destination) -> Option<SchedulerRequest> {
         while let Some(queue) = self.destinations.queue(key)
