@@ -126,3 +126,10 @@ async fn unconvertible_value_is_not_sent() {
     assert!(matches!(error, TemplateError::Conversion(ConversionError::Write { .. })), "{error}");
     assert_eq!(fixture.stats("orders").enqueued, 0);
 }
+
+#[test]
+fn raw_json_values_are_written_verbatim() {
+    let raw = serde_json::value::RawValue::from_string("[1, 2]".to_owned()).unwrap();
+    let converter: &dyn MessageConverter = &JsonConverter::new();
+    assert_eq!(converter.encode(&[raw]).unwrap().as_text().unwrap(), Some("[[1, 2]]"));
+}
