@@ -1,6 +1,7 @@
 //! Queues and topics, identified by their physical names.
 
 mod options;
+mod recent;
 mod routing;
 
 pub use options::MAXIMUM_PREFETCH;
@@ -148,6 +149,9 @@ impl Destination {
     }
 
     fn new(kind: DestinationKind, text: &str) -> Result<Self, DestinationError> {
+        if let Some(destination) = recent::find(kind, text) {
+            return Ok(destination);
+        }
         let (name, options) =
             text.split_once('?').map_or((text, None), |(name, options)| (name, Some(options)));
         let destination = if name.contains(',') {
@@ -159,8 +163,11 @@ impl Destination {
         if kind.is_temporary() && destination.is_wildcard() {
             return Err(invalid_name(name, "a temporary destination cannot have a wildcard"));
         }
-        let options = options.map_or(Ok(Options::default()), |options| Options::parse(name, options))?;
-        Ok(Self { options, ..destination })
+        let Some(options) = options else {
+            recent::remember(&destination);
+            return Ok(destination);
+        };
+        Ok(Self { options: Options::parse(name, options)?, ..destination })
     }
 
     /// Returns the kind of this destination.
@@ -425,6 +432,7 @@ mod tests {
         assert_eq!(std::collections::HashSet::from([plain.clone(), with_options.clone()]).len(), 1);
         assert_eq!(with_options.to_string(), "queue://q");
         assert_eq!((plain.consumer_prefetch(), with_options.consumer_prefetch()), (None, Some(0)));
+        assert_eq!(Destination::queue("q").unwrap().consumer_prefetch(), None, "options are not remembered");
     }
 
     #[test]
