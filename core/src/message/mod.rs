@@ -348,6 +348,13 @@ impl Message {
         self.properties_are_read_only = true;
     }
 
+    /// Returns whether [`Message::received`] would change nothing.
+    pub(crate) fn is_received(&self, delivery_count: u32) -> bool {
+        self.headers.delivery_count == delivery_count
+            && self.body_is_read_only
+            && self.properties_are_read_only
+    }
+
     /// Returns the destination from which this message was dead-lettered, as recorded in `dlqOriginalDestination`.
     #[must_use]
     pub fn original_destination(&self) -> Option<crate::Destination> {

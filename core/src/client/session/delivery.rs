@@ -74,7 +74,10 @@ impl From<Release> for AckKind {
 impl Delivery {
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
         let Dispatch { subscription, number, mut message, delivery_count, is_last_attempt, .. } = dispatch;
-        Arc::make_mut(&mut message).mark_received(delivery_count);
+        // A provider that keeps the message can save this copy by marking the message itself.
+        if !message.is_received(delivery_count) {
+            Arc::make_mut(&mut message).mark_received(delivery_count);
+        }
         Self { message, session, subscription, number, ack_style: AckStyle::Session, is_last_attempt }
     }
 
