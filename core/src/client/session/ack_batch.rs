@@ -16,6 +16,7 @@
 //!   lose it every time, and the broker would eventually dead-letter a successfully processed message.
 
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 
@@ -106,7 +107,7 @@ impl SessionInner {
         tracker: &mut DeliveryTracker,
         number: u64,
     ) -> bool {
-        tracker.batched.push(number);
+        tracker.batched.insert(number);
         let batching = tracker.batching();
         let has_elapsed =
             |timeout| self.connection.clock().monotonic().saturating_sub(tracker.last_flush) >= timeout;
@@ -116,7 +117,7 @@ impl SessionInner {
         let is_due = tracker.has_redelivered
             || !tracker.is_open
             || is_suspended
-            || tracker.batched.len() as u64 >= batching.batch_size
+            || tracker.batched.len() >= batching.batch_size
             || batching.timeout.is_some_and(has_elapsed);
         if is_due {
             self.flush_batch(subscription, tracker);
@@ -128,7 +129,7 @@ impl SessionInner {
     /// Unsettled deliveries are included because they also occupy the prefetch window.
     pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         let outstanding = tracker.batched.len() + tracker.unsettled.len();
-        if outstanding as u64 >= tracker.batching().batch_size {
+        if outstanding >= tracker.batching().batch_size {
             self.flush_batch(subscription, tracker);
         }
     }
@@ -166,16 +167,24 @@ impl SessionInner {
     ) {
         // Keep the flag while unsettled deliveries remain, since one of them may be a redelivery.
         tracker.has_redelivered &= !tracker.unsettled.is_empty();
-        tracker.batched.sort_unstable();
-        let Some(&highest) = tracker.batched.last() else { return };
-        // A range can span deliveries that are already settled.
-        for range in tracker.batched.chunk_by(|a, b| !tracker.unsettled.has_any_in(*a..*b)) {
-            let (first, last) = (range[0], range[range.len() - 1]);
-            let ack = Ack { subscription, first, last, kind: AckKind::Standard, transaction: None };
-            submit(Command::Acknowledge(ack));
+        if tracker.batched.is_empty() {
+            return;
+        }
+        let mut last = 0;
+        {
+            let mut ranges = tracker.batched.ranges().peekable();
+            while let Some(Range { start: first, mut end }) = ranges.next() {
+                // A range can span deliveries that are already settled.
+                while let Some(next) = ranges.next_if(|next| !tracker.unsettled.has_any_in(end..next.start)) {
+                    end = next.end;
+                }
+                last = end - 1;
+                let ack = Ack { subscription, first, last, kind: AckKind::Standard, transaction: None };
+                submit(Command::Acknowledge(ack));
+            }
         }
         tracker.batched.clear();
         tracker.last_flush = self.connection.clock().monotonic();
-        tracker.on_acknowledged(highest);
+        tracker.on_acknowledged(last);
     }
 }

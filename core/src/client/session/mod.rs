@@ -14,13 +14,13 @@ mod delivery;
 mod flush_timer;
 mod handler;
 mod listener;
+mod number_set;
 mod pipeline;
 mod producer;
 mod receiver;
 mod send;
 mod settlement;
 mod shared;
-mod small_set;
 mod subscribe;
 mod transaction;
 mod xa;
@@ -35,11 +35,11 @@ use crate::collections::LookupMap;
 use parking_lot::Mutex;
 
 use self::handler::{Handlers, ListenerLock};
+use self::number_set::NumberSet;
 use self::pipeline::{PipelineSignal, PipelineState};
 use self::producer::ProducerIdentity;
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
-use self::small_set::SmallSet;
 use super::Connection;
 use super::connection::ConnectionInner;
 use crate::destination::Destination;
@@ -114,7 +114,7 @@ struct SessionState {
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
     /// Subscriptions that have unsettled deliveries.
-    unsettled: SmallSet<SubscriptionId>,
+    unsettled: NumberSet,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
     async_producers: LookupMap<Destination, AsyncProducer>,
     /// The buffered sends, while a [`SendCapture`] exists.

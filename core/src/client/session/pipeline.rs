@@ -496,7 +496,9 @@ impl Pipeline {
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
         // The deliveries must still count as unsettled, or a range of batched acks could cover them.
         session.flush_batch(subscription, tracker);
-        tracker.unsettled.retain(|number| !(first..=last).contains(number));
+        for number in first..=last {
+            tracker.unsettled.remove(number);
+        }
         session.recall(subscription, tracker, last);
         let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: overtaken() };
         drop(session.acknowledge(subscription, first, last, kind, None));
@@ -757,7 +759,7 @@ impl SessionInner {
         for input in inputs {
             let (_, number) = input.delivery.position();
             if tracker.unsettled.remove(number) && transaction.is_none() {
-                tracker.batched.push(number);
+                tracker.batched.insert(number);
             }
         }
         match transaction {
@@ -790,7 +792,7 @@ impl SessionInner {
         for input in inputs {
             tracker.unsettled.insert(input.delivery.position().1);
         }
-        state.unsettled.insert(subscription);
+        state.unsettled.insert(subscription.0);
         tracker.is_receiving()
     }
 

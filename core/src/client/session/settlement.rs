@@ -16,7 +16,7 @@ use super::super::buffer::{Buffer, CloseReason};
 use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
 use super::adaptive_prefetch::AdaptivePrefetch;
 use super::flush_timer::FlushTimer;
-use super::small_set::SmallSet;
+use super::number_set::NumberSet;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
@@ -29,7 +29,7 @@ pub(super) struct DeliveryTracker {
     pub(super) is_open: bool,
     /// Delivery number of the last message passed to the application, or 0 if there was none.
     last_delivered: u64,
-    pub(super) unsettled: SmallSet<u64>,
+    pub(super) unsettled: NumberSet,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
     /// Running total of the bytes passed to the application. When the total reaches `PREFETCH_REPORT_BYTES`,
@@ -37,7 +37,7 @@ pub(super) struct DeliveryTracker {
     /// the total.
     unreported_bytes: u64,
     /// The delivery numbers of the messages whose acks are batched and have not been sent to the broker yet.
-    pub(super) batched: Vec<u64>,
+    pub(super) batched: NumberSet,
     /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
     /// immediately instead of being batched.
     pub(super) has_redelivered: bool,
@@ -59,10 +59,10 @@ impl DeliveryTracker {
             policy,
             is_open: true,
             last_delivered: 0,
-            unsettled: SmallSet::default(),
+            unsettled: NumberSet::default(),
             unreported: 0,
             unreported_bytes: 0,
-            batched: Vec::new(),
+            batched: NumberSet::default(),
             has_redelivered: false,
             has_inputs: false,
             last_flush: now,
@@ -188,7 +188,7 @@ impl SessionInner {
         }
         if !auto_ack {
             tracker.unsettled.insert(number);
-            unsettled.insert(subscription);
+            unsettled.insert(subscription.0);
         }
         let flushed = auto_ack && self.batch_ack(subscription, tracker, number);
         if is_due && !flushed {
@@ -316,7 +316,7 @@ impl SessionInner {
         transaction: Option<&TransactionId>,
     ) -> (Vec<Receipt>, Vec<(SubscriptionId, u64, u64)>) {
         let subscriptions = std::mem::take(&mut state.unsettled);
-        self.settle_ranges_of(state, subscriptions, kind, transaction)
+        self.settle_ranges_of(state, subscriptions.ranges().flatten().map(SubscriptionId), kind, transaction)
     }
 
     fn settle_ranges_of(
@@ -409,7 +409,7 @@ impl SessionInner {
 pub(super) fn remove_if_settled(state: &mut SessionState, subscription: SubscriptionId) {
     let Some(tracker) = state.subscriptions.get(&subscription) else { return };
     if tracker.unsettled.is_empty() {
-        state.unsettled.remove(subscription);
+        state.unsettled.remove(subscription.0);
         if !tracker.is_open {
             state.subscriptions.remove(&subscription);
         }
