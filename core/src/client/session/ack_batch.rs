@@ -93,6 +93,18 @@ impl SessionInner {
         should_yield
     }
 
+    /// Acknowledges all unsettled deliveries of one consumer, without asking the broker for a response.
+    pub(super) fn acknowledge_consumer_oneway(&self, subscription: SubscriptionId) {
+        let state = &mut *self.state.lock();
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
+        for number in tracker.unsettled.ranges().flatten() {
+            tracker.batched.insert(number);
+        }
+        tracker.unsettled.clear();
+        self.flush_batch(subscription, tracker);
+        remove_if_settled(state, subscription);
+    }
+
     /// Returns whether the consumer batches even the acks that are made outside a listener.
     pub(in crate::client) fn acknowledges_lazily(&self, subscription: SubscriptionId) -> bool {
         let state = self.state.lock();

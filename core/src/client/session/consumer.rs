@@ -134,10 +134,11 @@ impl Consumer {
     #[doc(hidden)]
     pub async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, Error> {
         let Some(first) = self.receive_unacked().await? else { return Ok(None) };
-        let mut deliveries = vec![first];
+        let mut deliveries = Vec::with_capacity(1 + self.buffered());
+        deliveries.push(first);
         deliveries.extend((0..self.buffered()).map_while(|_| self.try_receive_unacked()));
         if self.is_auto_ack() {
-            drop(self.session.inner().acknowledge_consumer(self.receiver.subscription));
+            self.session.inner().acknowledge_consumer_oneway(self.receiver.subscription);
         }
         Ok(Some(deliveries))
     }
