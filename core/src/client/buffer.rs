@@ -79,11 +79,17 @@ impl DeliverySink for Sink {
         let buffers = self.buffers.read();
         // Most batches fill one buffer, which needs no allocation.
         let (mut first_filled, mut other_filled) = (None, Vec::new());
-        for dispatch in batch {
-            // Skip closed subscriptions. The provider requeues their deliveries.
-            if let Some(buffer) = buffers.get(&dispatch.subscription)
-                && buffer.push(dispatch)
-            {
+        let mut batch = batch.into_iter();
+        while let Some(first) = batch.as_slice().first() {
+            let subscription = first.subscription;
+            let len = batch.as_slice().iter().take_while(|it| it.subscription == subscription).count();
+            let run = batch.by_ref().take(len);
+            let Some(buffer) = buffers.get(&subscription) else {
+                // The provider requeues the deliveries of a closed subscription.
+                run.for_each(drop);
+                continue;
+            };
+            if buffer.push(run) {
                 if first_filled.is_none() {
                     first_filled = Some(buffer);
                 } else {
@@ -202,18 +208,20 @@ impl Buffer {
         }
     }
 
-    /// Appends a delivery. Returns `true` if the buffer became non-empty, in which case the caller must wake
+    /// Appends deliveries. Returns `true` if the buffer became non-empty, in which case the caller must wake
     /// one waiting receiver. That receiver wakes the next receiver in [`Buffer::pop`].
     #[must_use]
-    fn push(&self, dispatch: Dispatch) -> bool {
+    fn push(&self, run: impl Iterator<Item = Dispatch>) -> bool {
         let mut state = self.state.lock();
-        // A dispatch from an earlier epoch is stale: the provider has already requeued its message.
-        if dispatch.epoch != state.epoch || state.close_reason.is_some() {
-            return false;
+        let was_empty = state.queue.is_empty();
+        for dispatch in run {
+            // A dispatch from an earlier epoch is stale: the provider has already requeued its message.
+            if dispatch.epoch == state.epoch && state.close_reason.is_none() {
+                state.queue.push_back(dispatch);
+            }
         }
-        state.queue.push_back(dispatch);
         self.len.store(state.queue.len(), Ordering::Release);
-        state.queue.len() == 1
+        was_empty && !state.queue.is_empty()
     }
 
     /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty, or if the next delivery is a
