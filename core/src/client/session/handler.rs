@@ -1,7 +1,7 @@
 //! Tracks which session the current task uses and how many message handlers each session is running.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
@@ -81,13 +81,20 @@ impl Session {
 pub(super) struct Handlers {
     id: u64,
     running: AtomicUsize,
+    /// Whether anything has ever waited for `idle`. Notifying takes a lock, which most handler calls can skip.
+    is_awaited: AtomicBool,
     idle: Notify,
 }
 
 impl Default for Handlers {
     fn default() -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), running: AtomicUsize::new(0), idle: Notify::new() }
+        Self {
+            id: NEXT.fetch_add(1, Ordering::Relaxed),
+            running: AtomicUsize::new(0),
+            is_awaited: AtomicBool::new(false),
+            idle: Notify::new(),
+        }
     }
 }
 
@@ -103,12 +110,14 @@ impl Handlers {
     }
 
     pub(super) async fn wait_until_idle(&self) {
+        // With `SeqCst`, either the last handler sees the flag or this call sees that it has finished.
+        self.is_awaited.store(true, Ordering::SeqCst);
         loop {
             let idle = self.idle.notified();
             tokio::pin!(idle);
             // Register for notification before checking the count, to avoid a lost wakeup.
             idle.as_mut().enable();
-            if self.running.load(Ordering::Acquire) == 0 {
+            if self.running.load(Ordering::SeqCst) == 0 {
                 return;
             }
             idle.await;
@@ -150,7 +159,7 @@ pub(super) struct HandlerGuard<'a>(&'a Handlers);
 
 impl Drop for HandlerGuard<'_> {
     fn drop(&mut self) {
-        if self.0.running.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.is_awaited.load(Ordering::SeqCst) {
             self.0.idle.notify_waiters();
         }
     }

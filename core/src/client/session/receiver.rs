@@ -59,7 +59,9 @@ impl Receiver {
     ) -> Result<Option<Delivery>, CloseReason> {
         let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
         let clock = session.connection().clock();
-        let warning = warn_while_unstarted(Arc::downgrade(session));
+        let is_unstarted = !session.connection().sink().is_started();
+        // The timers are rarely needed, so they are boxed and created only when they are polled.
+        let warning = async { Box::pin(warn_while_unstarted(Arc::downgrade(session))).await };
         tokio::pin!(warning);
         loop {
             // Create the future before checking the buffer, so that it sees `wake_all`. It need not be enabled:
@@ -77,7 +79,7 @@ impl Receiver {
             self.grant(session);
             let timeout = async {
                 match deadline {
-                    Some(deadline) => clock.sleep_until_steady(deadline).await,
+                    Some(deadline) => Box::pin(clock.sleep_until_steady(deadline)).await,
                     None => std::future::pending().await,
                 }
             };
@@ -85,7 +87,7 @@ impl Receiver {
                 biased;
                 () = changed => {}
                 () = timeout => break,
-                _ = &mut warning => {}
+                _ = &mut warning, if is_unstarted => {}
             }
         }
         if !session.connection().sink().is_started() {
