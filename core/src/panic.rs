@@ -29,6 +29,7 @@ pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Resul
 ///
 /// # Errors
 /// Returns the panic message.
+#[inline]
 pub fn catch_panic_sync<T>(function: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(function)).map_err(|panic| {
         let text = panic_message(&*panic);

@@ -25,6 +25,7 @@ struct Inner {
 }
 
 impl Entries {
+    #[inline]
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
         let Inner { few, many, .. } = self.0.as_deref()?;
         few.iter().find(|(key, _)| **key == *name).map(|(_, value)| value).or_else(|| many.get(name))

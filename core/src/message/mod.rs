@@ -105,6 +105,7 @@ pub struct Message {
 impl Message {
     /// Creates a message with the given body, default headers and no properties.
     #[must_use]
+    #[inline]
     pub fn new(body: Body) -> Self {
         Self {
             headers: Headers::default(),
@@ -391,6 +392,7 @@ impl Message {
 
     /// Returns the estimated memory usage in bytes, in constant time.
     #[must_use]
+    #[inline]
     pub fn size(&self) -> usize {
         /// Estimated fixed overhead per message: the `Message` struct and its header strings.
         const OVERHEAD_BYTES: usize = 256;

@@ -32,6 +32,7 @@ impl Properties {
 
     /// Returns the value of a property without converting it.
     #[must_use]
+    #[inline]
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name)
     }

@@ -72,6 +72,7 @@ impl Confirmer {
 impl Future for Receipt {
     type Output = Result<Confirmation, ProviderError>;
 
+    #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
             State::Ready(outcome) => {

@@ -400,6 +400,7 @@ impl SessionInner {
 
     /// Returns an error if the session is closed. Unlike `check_open`, this succeeds while the session is
     /// closing, so that running handlers can still send and acknowledge.
+    #[inline]
     pub(super) fn check_usable(&self, operation: &'static str) -> Result<(), Error> {
         if self.phase.load(Ordering::Acquire) == CLOSED {
             return Err(Error::closed(operation, "session"));
