@@ -148,7 +148,7 @@ impl JmsTemplate {
         &self,
         target: Option<DestinationRef>,
         selector: &str,
-    ) -> Result<(Lease, Consumer), TemplateError> {
+    ) -> Result<(Lease<'_>, Consumer), TemplateError> {
         let selector = Selector::parse_optional(selector).map_err(Error::from)?;
         let options = ConsumerOptions::default()
             .with_prefetch(0)
@@ -177,7 +177,11 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
 
 /// Requeues a message whose conversion failed, and returns the conversion error. If the template has joined a
 /// transaction, the message is not requeued, because the handler decides whether to roll back.
-async fn release_unconverted(lease: &Lease, delivery: &Delivery, error: ConversionError) -> TemplateError {
+async fn release_unconverted(
+    lease: &Lease<'_>,
+    delivery: &Delivery,
+    error: ConversionError,
+) -> TemplateError {
     let kind = match lease.settlement() {
         // The handler decides whether its transaction commits or rolls back.
         Settlement::Joined => return error.into(),

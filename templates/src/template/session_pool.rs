@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Error, Session};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::Propagation;
 use super::error::TemplateError;
@@ -25,7 +25,7 @@ pub(super) struct SessionPool {
     factory: ConnectionFactory,
     mode: AcknowledgeMode,
     limit: usize,
-    send_permits: Arc<Semaphore>,
+    send_permits: Semaphore,
     async_permits: Arc<Semaphore>,
     /// The session that all asynchronous sends share. A single session is used because brokers preserve
     /// message order only within a session.
@@ -64,20 +64,13 @@ pub(super) enum Purpose {
     Callback,
 }
 
-impl Purpose {
-    fn needs_permit(self) -> bool {
-        // A handler must not wait for sessions that blocked producers hold.
-        self == Self::Send && Session::current().is_none()
-    }
-}
-
 /// A session leased for one template call.
 ///
 /// Dropping the lease without calling [`Lease::settle`] closes a pooled session, which rolls back any
 /// uncommitted work. A session borrowed from the caller's transaction stays open.
-pub(super) struct Lease {
+pub(super) struct Lease<'a> {
     session: Session,
-    slot: Option<PoolSlot>,
+    slot: Option<PoolSlot<'a>>,
 }
 
 /// Determines when the sends and receives of a template call take effect.
@@ -91,11 +84,11 @@ pub(super) enum Settlement {
     Auto,
 }
 
-struct PoolSlot {
-    pool: Arc<SessionPool>,
+struct PoolSlot<'a> {
+    pool: &'a SessionPool,
     generation: u64,
     lent_out: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<SemaphorePermit<'a>>,
 }
 
 impl SessionPool {
@@ -104,7 +97,7 @@ impl SessionPool {
             factory,
             mode: if transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto },
             limit,
-            send_permits: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+            send_permits: Semaphore::new(limit.min(Semaphore::MAX_PERMITS)),
             async_permits: Arc::new(Semaphore::new(MAX_UNCONFIRMED_SENDS)),
             async_session: tokio::sync::Mutex::new(None),
             connect_lock: tokio::sync::Mutex::new(None),
@@ -120,30 +113,36 @@ impl SessionPool {
 
     /// Leases the caller's transacted session if the template can join it, or else a pooled session.
     pub(super) async fn lease(
-        self: &Arc<Self>,
+        &self,
         purpose: Purpose,
         propagation: Propagation,
-    ) -> Result<Lease, TemplateError> {
-        let joined = if propagation == Propagation::Detached { None } else { self.joinable_session(purpose) };
+    ) -> Result<Lease<'_>, TemplateError> {
         self.warn_if_outside_transaction(propagation);
-        match joined.or_else(|| self.handler_session().filter(|_| purpose == Purpose::Send)) {
-            Some(session) => Ok(Lease { session, slot: None }),
-            None => match self.try_lease_idle(purpose) {
-                Some(lease) => Ok(lease),
-                // Boxing the slow path keeps the future of every send small.
-                None => Box::pin(self.lease_pooled(purpose)).await,
-            },
+        let needs_permit = match Session::current() {
+            Some(session) => {
+                let joins = propagation != Propagation::Detached && self.can_join(&session, purpose);
+                if joins || (purpose == Purpose::Send && self.can_send_on(&session)) {
+                    return Ok(Lease { session, slot: None });
+                }
+                // A handler must not wait for sessions that blocked producers hold.
+                false
+            }
+            None => purpose == Purpose::Send,
+        };
+        match self.try_lease_idle(needs_permit) {
+            Some(lease) => Ok(lease),
+            // Boxing the slow path keeps the future of every send small.
+            None => Box::pin(self.lease_pooled(needs_permit)).await,
         }
     }
 
     /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
-    fn try_lease_idle(self: &Arc<Self>, purpose: Purpose) -> Option<Lease> {
-        let permit = purpose.needs_permit().then(|| Arc::clone(&self.send_permits).try_acquire_owned());
-        let permit = permit.transpose().ok()?;
+    fn try_lease_idle(&self, needs_permit: bool) -> Option<Lease<'_>> {
+        let permit = if needs_permit { Some(self.send_permits.try_acquire().ok()?) } else { None };
         let mut state = self.state.lock();
         let generation = state.current.as_ref().filter(|current| current.connection.is_open())?.generation;
         let session = state.idle.pop()?;
-        let slot = PoolSlot { pool: Arc::clone(self), generation, lent_out: false, _permit: permit };
+        let slot = PoolSlot { pool: self, generation, lent_out: false, _permit: permit };
         Some(Lease { session, slot: Some(slot) })
     }
 
@@ -199,13 +198,9 @@ impl SessionPool {
         }
     }
 
-    async fn lease_pooled(self: &Arc<Self>, purpose: Purpose) -> Result<Lease, TemplateError> {
+    async fn lease_pooled(&self, needs_permit: bool) -> Result<Lease<'_>, TemplateError> {
         // The semaphore is never closed, so acquiring it cannot fail.
-        let permit = if purpose.needs_permit() {
-            Arc::clone(&self.send_permits).acquire_owned().await.ok()
-        } else {
-            None
-        };
+        let permit = if needs_permit { self.send_permits.acquire().await.ok() } else { None };
         let (current, idle) = self.checkout().await?;
         let session = match idle {
             Some(session) => session,
@@ -215,38 +210,33 @@ impl SessionPool {
                 .await
                 .inspect_err(|error| self.discard_if_lost(current.generation, error))?,
         };
-        let slot = PoolSlot {
-            pool: Arc::clone(self),
-            generation: current.generation,
-            lent_out: false,
-            _permit: permit,
-        };
+        let slot = PoolSlot { pool: self, generation: current.generation, lent_out: false, _permit: permit };
         Ok(Lease { session, slot: Some(slot) })
     }
 
-    /// Returns the session of the running message handler, if it can be used for a non-transacted send. The
+    /// Returns whether the session of the running message handler can be used for a non-transacted send. The
     /// broker gives sends on that session some headroom above its limits, because a blocked handler could never
     /// acknowledge its message and free space.
-    fn handler_session(&self) -> Option<Session> {
-        Session::current().filter(|session| {
-            self.mode == AcknowledgeMode::Auto
-                && !session.is_transacted()
-                && !session.is_capturing()
-                && session.is_open()
-                && session.connection().factory().is_same(&self.factory)
-        })
+    fn can_send_on(&self, session: &Session) -> bool {
+        self.mode == AcknowledgeMode::Auto
+            && !session.is_transacted()
+            && !session.is_capturing()
+            && session.is_open()
+            && session.connection().factory().is_same(&self.factory)
     }
 
-    /// Returns the calling task's current session if the template can join that session's transaction.
+    /// Returns whether the template can join the transaction of the calling task's current session.
     ///
     /// The session must come from this pool's connection factory. It must also be transacted or, unless
     /// `purpose` is a receive, be collecting sends for a transactional outbox.
-    fn joinable_session(&self, purpose: Purpose) -> Option<Session> {
-        let session = Session::current().filter(|session| {
-            session.is_transacted() || (purpose != Purpose::Receive && session.is_capturing())
-        })?;
+    fn can_join(&self, session: &Session, purpose: Purpose) -> bool {
+        let has_transaction =
+            session.is_transacted() || (purpose != Purpose::Receive && session.is_capturing());
+        if !has_transaction {
+            return false;
+        }
         if session.connection().factory().is_same(&self.factory) {
-            return Some(session);
+            return true;
         }
         if !self.logged_other_factory.swap(true, Ordering::Relaxed) {
             tracing::info!(
@@ -256,7 +246,7 @@ impl SessionPool {
                  its sends and receives are independent of that transaction"
             );
         }
-        None
+        false
     }
 
     async fn checkout(&self) -> Result<(PoolConnection, Option<Session>), Error> {
@@ -321,7 +311,7 @@ impl SessionPool {
     }
 }
 
-impl Lease {
+impl Lease<'_> {
     pub(super) fn session(&self) -> &Session {
         &self.session
     }
