@@ -120,7 +120,7 @@ impl<D> SendBuilder<'_, D> {
         let options = options.with_synchronous(true);
         let messages: Vec<_> = messages
             .into_iter()
-            .map(|message| self.prepare(&destination, message))
+            .map(|message| self.prepare(&destination, message.into()))
             .collect::<Result<_, _>>()?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
         // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
@@ -156,12 +156,12 @@ impl<D> SendBuilder<'_, D> {
     async fn submit(mut self, message: Message) -> Result<SendCompletion, TemplateError> {
         let (sender, receiver) = oneshot::channel();
         if Session::current().is_some() {
-            drop(sender.send(Ok(self.send_owned(message).await?)));
+            drop(sender.send(Ok(self.send_owned(message.into()).await?)));
             return Ok(SendCompletion(receiver));
         }
         let (destination, options) = self.resolve()?;
         let options = options.with_synchronous(true);
-        let message = self.prepare(&destination, message)?;
+        let message = self.prepare(&destination, message.into())?;
         let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
         let send = start(async move {
             let result = transmit(&session, &destination, message, &options).await;

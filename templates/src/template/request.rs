@@ -60,7 +60,7 @@ impl<D> SendBuilder<'_, D> {
     /// # Errors
     /// See [`JmsTemplate::send_and_receive`]. Also fails if [`reply_to`](Self::reply_to) was called.
     pub async fn send_and_receive(self, request: &Message) -> Result<Message, TemplateError> {
-        self.request(request.clone()).await
+        self.request(Arc::new(request.clone())).await
     }
 
     /// Converts `request`, sends it, and converts the reply to `R`.
@@ -92,11 +92,12 @@ impl<D> SendBuilder<'_, D> {
         D: Carries<T> + RepliesWith<R>,
     {
         let converter = self.template.message_converter();
-        let reply = self.request(converter.encode(request)?).await?;
+        let request = Arc::new(converter.encode(request)?);
+        let reply = self.request(request).await?;
         Ok(converter.decode(&reply)?)
     }
 
-    async fn request(mut self, request: Message) -> Result<Message, TemplateError> {
+    async fn request(mut self, request: Arc<Message>) -> Result<Message, TemplateError> {
         if self.reply_to.is_some() {
             return Err(TemplateError::ReplyToOnRequest);
         }

@@ -9,8 +9,8 @@ use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
 use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{
-    Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions, Session,
-    Value,
+    Body, Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions,
+    Session, Value,
 };
 use serde::Serialize;
 use tracing::Span;
@@ -196,7 +196,7 @@ impl<'a, D> SendBuilder<'a, D> {
     /// # Errors
     /// See [`JmsTemplate::send`]. Also fails if the destination cannot be resolved.
     pub async fn send(mut self, message: &Message) -> Result<MessageId, TemplateError> {
-        self.send_owned(message.clone()).await
+        self.send_owned(Arc::new(message.clone())).await
     }
 
     /// Converts `value` with the template's converter and sends it.
@@ -210,7 +210,7 @@ impl<'a, D> SendBuilder<'a, D> {
     where
         D: Carries<T>,
     {
-        let message = self.template.settings.converter.encode(value)?;
+        let message = Arc::new(self.template.settings.converter.encode(value)?);
         self.send_owned(message).await
     }
 
@@ -228,7 +228,7 @@ impl<'a, D> SendBuilder<'a, D> {
         let mut lease = self.template.sessions.lease(Purpose::Callback, self.template.propagation).await?;
         let outcome = async {
             let message = create(lease.lend()).await?;
-            let message = self.prepare(&destination, message)?;
+            let message = self.prepare(&destination, Arc::new(message))?;
             Ok(transmit(lease.session(), &destination, message, &options).await?)
         }
         .await;
@@ -244,7 +244,7 @@ impl<'a, D> SendBuilder<'a, D> {
     ) -> Result<(MessageId, Message), TemplateError> {
         let (destination, options) = self.resolve()?;
         let message = create(&*self.template.settings.converter)?;
-        let Prepared { message, span } = self.prepare(&destination, message)?;
+        let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
         let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
         set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
@@ -252,21 +252,12 @@ impl<'a, D> SendBuilder<'a, D> {
         Ok((id, message))
     }
 
-    pub(super) fn send_owned(
-        &mut self,
-        message: Message,
-    ) -> impl Future<Output = Result<MessageId, TemplateError>> {
-        let prepared = self.resolve().and_then(|(destination, options)| {
-            let message = self.prepare(&destination, message)?;
-            Ok((destination, options, message))
-        });
-        let template = self.template;
-        async move {
-            let (destination, options, message) = prepared?;
-            let lease = template.sessions.lease(Purpose::Send, template.propagation).await?;
-            let outcome = transmit(lease.session(), &destination, message, &options).await;
-            lease.settle(outcome.map_err(Into::into)).await
-        }
+    pub(super) async fn send_owned(&mut self, message: Arc<Message>) -> Result<MessageId, TemplateError> {
+        let (destination, options) = self.resolve()?;
+        let message = self.prepare(&destination, message)?;
+        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        let outcome = transmit(lease.session(), &destination, message, &options).await;
+        lease.settle(outcome.map_err(Into::into)).await
     }
 
     /// Returns the destination and the validated send options.
@@ -283,13 +274,14 @@ impl<'a, D> SendBuilder<'a, D> {
     pub(super) fn prepare(
         &mut self,
         destination: &Destination,
-        mut message: Message,
+        mut shared: Arc<Message>,
     ) -> Result<Prepared, TemplateError> {
+        let message = Arc::make_mut(&mut shared);
         for (name, value) in &self.properties {
             message.set_property(name, value.clone())?;
         }
         if let Some(schedule) = &self.schedule {
-            schedule.apply_to(&mut message);
+            schedule.apply_to(message);
         }
         if let Some(id) = &self.correlation_id {
             message.headers_mut().correlation_id = Some(Arc::clone(id));
@@ -301,10 +293,10 @@ impl<'a, D> SendBuilder<'a, D> {
             message.headers_mut().reply_to = Some(self.template.settings.resolve(target)?);
         }
         if let Some(process) = &mut self.post_processor {
-            message = process(message)?;
+            *message = process(std::mem::replace(message, Message::new(Body::Empty)))?;
         }
-        let span = self.template.settings.send_chain.run(destination, &mut message)?;
-        Ok(Prepared { message: Arc::new(message), span })
+        let span = self.template.settings.send_chain.run(destination, message)?;
+        Ok(Prepared { message: shared, span })
     }
 }
 
