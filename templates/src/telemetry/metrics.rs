@@ -1,5 +1,6 @@
 //! Records metrics for sent messages and limits the cardinality of the `destination` label.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;
@@ -15,6 +16,11 @@ const MAX_LABELLED_DESTINATIONS: usize = 1000;
 const KINDS: [&str; 2] = ["queue", "topic"];
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
+
+thread_local! {
+    /// The series of the thread's latest send, so that a run of sends to one destination searches the registry once.
+    static LATEST: RefCell<Option<(Destination, Arc<Series>)>> = const { RefCell::new(None) };
+}
 
 /// Returns the `kind` and `destination` labels that identify `destination` in metrics.
 #[must_use]
@@ -85,7 +91,17 @@ pub(super) struct SendTimer {
 
 impl SendTimer {
     pub(super) fn start(destination: &Destination) -> Self {
-        Self { series: REGISTRY.series(destination), started_at: Instant::now() }
+        let series = LATEST.with_borrow_mut(|latest| {
+            if let Some((known, series)) = &*latest
+                && known == destination
+            {
+                return Arc::clone(series);
+            }
+            let series = REGISTRY.series(destination);
+            *latest = Some((destination.clone(), Arc::clone(&series)));
+            series
+        });
+        Self { series, started_at: Instant::now() }
     }
 
     pub(super) fn finish(self, error_type: Option<&'static str>) {
