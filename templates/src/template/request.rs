@@ -124,7 +124,7 @@ impl<D> SendBuilder<'_, D> {
             tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out(false))??;
         let deadline = clock.steady().saturating_add(timeout.saturating_sub(start.elapsed()));
 
-        let (mut registration, reply) = replies.register();
+        let (registration, reply) = replies.register();
         let headers = Arc::make_mut(&mut request.message).headers_mut();
         headers.reply_to = Some(queue);
         let caller_id = headers.correlation_id.replace(registration.correlation_id());

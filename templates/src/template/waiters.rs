@@ -3,7 +3,7 @@
 //! A responder sets the reply's correlation id to either the correlation id or the message id of the request.
 //! The message id is known only when the send returns, and a fast reply can arrive before that.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use corriere_core::{ConnectionId, DiscardReason, Message, MessageId};
@@ -23,8 +23,9 @@ pub(super) struct Waiters {
 #[derive(Default)]
 struct State {
     last_call: u64,
-    senders: HashMap<u64, oneshot::Sender<Message>>,
-    calls_by_message_id: HashMap<MessageId, u64>,
+    calls: BTreeMap<u64, Call>,
+    /// An index of `calls`. It is built when a reply first refers to a message id, which most responders never do.
+    calls_by_message_id: Option<HashMap<MessageId, u64>>,
     /// Sequence numbers of the calls that are still sending their request, and so do not know its message id
     /// yet.
     sending: BTreeSet<u64>,
@@ -33,11 +34,16 @@ struct State {
     unmatched: VecDeque<(u64, MessageId, Message)>,
 }
 
+/// A call that has not received its reply.
+struct Call {
+    sender: oneshot::Sender<Message>,
+    message_id: Option<MessageId>,
+}
+
 /// RAII guard for a call that is waiting for its reply. Dropping the guard unregisters the call.
 pub(super) struct Registration<'a> {
     waiters: &'a Waiters,
     call: u64,
-    message_id: Option<MessageId>,
 }
 
 impl Waiters {
@@ -52,13 +58,13 @@ impl Waiters {
         let mut state = self.state.lock();
         state.last_call += 1;
         let call = state.last_call;
-        state.senders.insert(call, sender);
+        state.calls.insert(call, Call { sender, message_id: None });
         state.sending.insert(call);
-        (Registration { waiters: self, call, message_id: None }, receiver)
+        (Registration { waiters: self, call }, receiver)
     }
 
     pub(super) fn pending(&self) -> usize {
-        self.state.lock().senders.len()
+        self.state.lock().calls.len()
     }
 
     pub(super) fn route(&self, reply: Message) {
@@ -84,7 +90,10 @@ impl Waiters {
 
 impl State {
     fn route_by_message_id(&mut self, request: MessageId, reply: Message) {
-        if let Some(call) = self.calls_by_message_id.get(&request).copied() {
+        let index = self.calls_by_message_id.get_or_insert_with(|| {
+            self.calls.iter().filter_map(|(number, call)| Some((call.message_id.clone()?, *number))).collect()
+        });
+        if let Some(call) = index.get(&request).copied() {
             self.complete(call, reply);
         } else {
             self.unmatched.push_back((self.last_call, request, reply));
@@ -93,15 +102,26 @@ impl State {
     }
 
     fn complete(&mut self, call: u64, reply: Message) {
-        match self.senders.remove(&call) {
+        match self.remove(call) {
             Some(sender) => drop(sender.send(reply)),
             None => log_late_reply(&reply),
         }
     }
 
+    fn remove(&mut self, call: u64) -> Option<oneshot::Sender<Message>> {
+        let Call { sender, message_id } = self.calls.remove(&call)?;
+        if let (Some(index), Some(id)) = (&mut self.calls_by_message_id, message_id) {
+            index.remove(&id);
+        }
+        Some(sender)
+    }
+
     /// Discards the unmatched replies that arrived before the oldest in-flight send began. They cannot be
     /// replies to any request that is still being sent.
     fn discard_late_replies(&mut self) {
+        if self.unmatched.is_empty() {
+            return;
+        }
         let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
         let count = self.unmatched.partition_point(|(last_call, _, _)| *last_call < oldest);
         for (_, _, reply) in self.unmatched.drain(..count) {
@@ -117,14 +137,18 @@ impl Registration<'_> {
     }
 
     /// Records the message id of the request, and completes the call if its reply has already arrived.
-    pub(super) fn set_message_id(&mut self, id: &MessageId) {
-        self.message_id = Some(id.clone());
-        let mut state = self.waiters.state.lock();
+    pub(super) fn set_message_id(&self, id: &MessageId) {
+        let state = &mut *self.waiters.state.lock();
         let index = state.unmatched.iter().position(|(_, request, _)| request == id);
         if let Some((_, _, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
             state.complete(self.call, reply);
         }
-        state.calls_by_message_id.insert(id.clone(), self.call);
+        if let Some(call) = state.calls.get_mut(&self.call) {
+            call.message_id = Some(id.clone());
+            if let Some(index) = &mut state.calls_by_message_id {
+                index.insert(id.clone(), self.call);
+            }
+        }
         state.sending.remove(&self.call);
         state.discard_late_replies();
     }
@@ -133,10 +157,7 @@ impl Registration<'_> {
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
         let mut state = self.waiters.state.lock();
-        state.senders.remove(&self.call);
-        if let Some(id) = &self.message_id {
-            state.calls_by_message_id.remove(id);
-        }
+        state.remove(self.call);
         state.sending.remove(&self.call);
         state.discard_late_replies();
     }
@@ -158,7 +179,7 @@ mod tests {
     #[test]
     fn reply_is_matched_even_if_it_arrives_before_the_request_id_is_known() {
         let waiters = Waiters::new();
-        let (mut registration, mut receiver) = waiters.register();
+        let (registration, mut receiver) = waiters.register();
         for id in ["ID:producer:1", "ID:producer:2"] {
             let mut reply = Message::text("reply");
             reply.headers_mut().correlation_id = Some(id.into());
@@ -169,6 +190,8 @@ mod tests {
         assert_eq!(correlation_id(&receiver.try_recv().unwrap()), "ID:producer:2");
         drop(registration);
         let state = waiters.state.lock();
-        assert!(state.unmatched.is_empty() && state.calls_by_message_id.is_empty());
+        assert!(
+            state.unmatched.is_empty() && state.calls_by_message_id.as_ref().is_some_and(HashMap::is_empty)
+        );
     }
 }
