@@ -75,7 +75,9 @@ enum Next {
 
 /// The states of [`ReceiveLoop::run`].
 enum State {
-    /// Chooses the next state from the container's state, the middleware and the pool size.
+    /// Reads the container's state and the pool size. They hold for all messages until the container reports a change.
+    Reviewing,
+    /// Chooses the next state from the last review, the settler and the middleware.
     Deciding,
     /// Receives nothing until the container resumes or, if there is one, the middleware's pause ends.
     Paused(Option<Pause>),
@@ -101,7 +103,19 @@ struct ReceiveLoop<'a> {
     backlog: Backlog,
     /// Whether the latest message has an outcome. It is kept here to save an allocation per message.
     finished: Arc<AtomicBool>,
+    /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
     container_state: watch::Receiver<ContainerState>,
+    /// Whether the container was paused at the last review.
+    is_container_paused: bool,
+    /// Whether the pool could shrink at the last review.
+    is_pool_elastic: bool,
+}
+
+/// Waits until `state` has an unseen change, and leaves it unseen.
+async fn unseen_change(state: &mut watch::Receiver<ContainerState>) {
+    // The worker keeps the sender alive.
+    _ = state.changed().await;
+    state.mark_changed();
 }
 
 /// Waits until the messages of finished handlers have an outcome.
@@ -119,9 +133,10 @@ async fn close_consumer(consumer: &mut Option<ActiveConsumer>, settler: Option<&
 impl ReceiveLoop<'_> {
     /// Receives messages until an error occurs or the worker must stop.
     async fn run(&mut self) -> Next {
-        let mut state = State::Deciding;
+        let mut state = State::Reviewing;
         loop {
             state = match state {
+                State::Reviewing => self.review().await,
                 State::Deciding => self.decide().await,
                 State::Paused(pause) => self.pause(pause).await,
                 State::Subscribing => self.subscribe().await,
@@ -141,8 +156,28 @@ impl ReceiveLoop<'_> {
         }
     }
 
-    async fn decide(&mut self) -> State {
+    async fn review(&mut self) -> State {
         let Worker { shared, id } = self.worker;
+        let current = *self.container_state.borrow_and_update();
+        if shared.pool().has_surplus() {
+            // A stopping container waits only for the workers in its pool.
+            flush(self.settler).await;
+            if shared.pool().retire_surplus(*id) {
+                return State::Leaving(Next::Exit);
+            }
+        }
+        self.is_container_paused = match current {
+            ContainerState::Running => false,
+            ContainerState::Paused => true,
+            ContainerState::Stopping | ContainerState::Stopped => return State::Leaving(Next::Exit),
+        };
+        let concurrency = shared.pool().concurrency();
+        self.is_pool_elastic = concurrency.lower() < concurrency.upper();
+        State::Deciding
+    }
+
+    async fn decide(&mut self) -> State {
+        let shared = &self.worker.shared;
         // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
         tokio::task::coop::consume_budget().await;
         if let Some(settler) = self.settler {
@@ -151,20 +186,11 @@ impl ReceiveLoop<'_> {
                 return State::Leaving(Next::NewSession);
             }
         }
-        if shared.pool().has_surplus() {
-            // A stopping container waits only for the workers in its pool.
-            flush(self.settler).await;
-            if shared.pool().retire_surplus(*id) {
-                return State::Leaving(Next::Exit);
-            }
+        if self.container_state.has_changed().unwrap_or(true) {
+            return State::Reviewing;
         }
-        let current = *self.container_state.borrow_and_update();
-        let pause = match current {
-            ContainerState::Running => self.chain.pause(&shared.settings.clock),
-            ContainerState::Paused => None,
-            ContainerState::Stopping | ContainerState::Stopped => return State::Leaving(Next::Exit),
-        };
-        let is_paused = current == ContainerState::Paused || pause.is_some();
+        let pause = if self.is_container_paused { None } else { self.chain.pause(&shared.settings.clock) };
+        let is_paused = self.is_container_paused || pause.is_some();
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if !is_paused || !shared.settings.can_release_prefetch() => State::Subscribing,
@@ -198,7 +224,7 @@ impl ReceiveLoop<'_> {
             }
         };
         tokio::select! {
-            _ = self.container_state.changed() => State::Deciding,
+            () = unseen_change(&mut self.container_state) => State::Deciding,
             () = end_of_pause => State::Deciding,
             error = connection_loss(self.session), if !settings.can_release_prefetch() => State::Failed(error),
         }
@@ -233,7 +259,7 @@ impl ReceiveLoop<'_> {
         });
         tokio::select! {
             biased;
-            _ = self.container_state.changed() => State::Deciding,
+            () = unseen_change(&mut self.container_state) => State::Deciding,
             () = interrupted => State::Deciding,
             received = open.consumer.receive_unacked() => match received {
                 Ok(Some(delivery)) => State::Handling(delivery),
@@ -241,7 +267,7 @@ impl ReceiveLoop<'_> {
                 Ok(None) | Err(Error::IllegalState { .. }) => State::Leaving(Next::NewSession),
                 Err(error) => State::Failed(error),
             },
-            () = self.worker.idle() => State::Idle,
+            () = clock.sleep(self.worker.shared.settings.idle_timeout), if self.is_pool_elastic => State::Idle,
         }
     }
 
@@ -266,7 +292,7 @@ impl ReceiveLoop<'_> {
             batch = vec![delivery];
             tokio::select! {
                 () = batcher.fill(&mut batch, &open.consumer) => {}
-                _ = self.container_state.changed() => {}
+                () = unseen_change(&mut self.container_state) => {}
             }
             batch.as_slice()
         } else {
@@ -352,6 +378,8 @@ impl Worker {
             backlog: Backlog::default(),
             finished: Arc::default(),
             container_state: self.shared.state.subscribe(),
+            is_container_paused: false,
+            is_pool_elastic: false,
         };
         let receiving = pin!(receive_loop.run());
         let receiving = pin!(session.pipeline_acks(receiving));
@@ -439,16 +467,6 @@ impl Worker {
             tracing::error!(listener, %error, attempts, "stopping listener: `maximum_recovery_attempts` reached");
             drain::begin(&self.shared);
         }
-    }
-
-    /// Sleeps for the idle timeout. Never completes in a fixed-size pool, where idle workers are not removed.
-    async fn idle(&self) {
-        let settings = &self.shared.settings;
-        let concurrency = self.shared.pool().concurrency();
-        if concurrency.lower() == concurrency.upper() {
-            return pending().await;
-        }
-        settings.clock.sleep(settings.idle_timeout).await;
     }
 
     /// Returns the prefetch size, or `None` if it is adaptive.
