@@ -106,7 +106,8 @@ pub(super) async fn handle(
         let handled =
             pin!(call_and_settle(shared, busy.worker, chain, session, pipeline, deliveries, &mut invocation));
         let handled = pin!(shared.settings.send_chain.inputs(deliveries).scope(handled));
-        shared.id.scope(session.run_handler(handled)).instrument(span.clone()).await
+        let handled = pin!(session.run_handler(handled));
+        if span.is_none() { handled.await } else { handled.instrument(span.clone()).await }
     };
     let session_state = match (progress, settler) {
         (Progress::Done(settlement), _) => {

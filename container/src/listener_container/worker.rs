@@ -382,7 +382,7 @@ impl Worker {
             is_pool_elastic: false,
         };
         let receiving = pin!(receive_loop.run());
-        let receiving = pin!(session.pipeline_acks(receiving));
+        let receiving = pin!(self.shared.id.scope(session.pipeline_acks(receiving)));
         match &settler {
             Some(settler) => settler.run_with(receiving).await,
             None => receiving.await,
