@@ -1,8 +1,10 @@
 //! The per-message metrics of a listener.
 
+use std::time::Duration;
+
 use metrics::{Counter, Histogram, counter, histogram};
 
-use super::{DeliveryOutcome, DeliveryReport};
+use super::DeliveryOutcome;
 
 /// The metric handles of one listener. The metrics are registered when the container is created, so that they
 /// are exported before the first message arrives and can be updated without a registry lookup.
@@ -42,8 +44,8 @@ impl ListenerMetrics {
         }
     }
 
-    pub(super) fn record(&self, report: &DeliveryReport) {
-        let counter = match report.outcome {
+    pub(super) fn record(&self, outcome: DeliveryOutcome, elapsed: Duration) {
+        let counter = match outcome {
             DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener => &self.success,
             DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => &self.redelivered,
             DeliveryOutcome::DeadLettered => &self.dead_lettered,
@@ -52,6 +54,6 @@ impl ListenerMetrics {
             DeliveryOutcome::Unsettled => &self.unsettled,
         };
         counter.increment(1);
-        self.duration.record(report.elapsed);
+        self.duration.record(elapsed);
     }
 }

@@ -69,9 +69,12 @@ pub(super) fn report(
         shared.pool().await_redelivery(worker);
         shared.grow();
     }
-    let is_observed = cfg!(feature = "metrics") || shared.settings.observer.is_some();
-    if !is_observed && settlement.failure.is_none() {
-        // Nothing would read the reports, which cost a clock read and a copy of each message's ids.
+    if shared.settings.observer.is_none() && settlement.failure.is_none() {
+        // Nothing would read the reports, which cost a copy of each message's ids.
+        #[cfg(feature = "metrics")]
+        for _ in deliveries {
+            shared.metrics.record(settlement.outcome, started_at.elapsed());
+        }
         shared.counters.handled.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
         return;
     }
@@ -97,7 +100,7 @@ pub(super) fn report(
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
     #[cfg(feature = "metrics")]
-    shared.metrics.record(report);
+    shared.metrics.record(report.outcome, report.elapsed);
     let counts = &shared.counters;
     Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
     if report.panicked {
