@@ -5,20 +5,22 @@ use std::time::Instant;
 
 use super::shared::Shared;
 
-/// How many times the watchdog checks for stalled handlers during one `stall_threshold` interval. Polling
-/// avoids starting a timer for each message.
-const CHECKS_PER_THRESHOLD: u32 = 20;
-
 /// Logs one warning for each invocation that exceeds the stall threshold. Returns when the container stops.
+///
+/// The watchdog sleeps until the earliest time at which an invocation can stall, so a message needs no timer of its own.
 pub(super) async fn watch(shared: Arc<Shared>) {
     let threshold = shared.settings.options.stall_threshold;
     let mut previous_check = Instant::now();
-    while tokio::time::timeout(threshold / CHECKS_PER_THRESHOLD, shared.wait_for_stop()).await.is_err() {
+    let mut delay = threshold;
+    while tokio::time::timeout(delay, shared.wait_for_stop()).await.is_err() {
         let now = Instant::now();
+        delay = threshold;
         let invocations = shared.pool().invocations();
         for (_, invocation) in invocations {
             let is_stalled_at = |time: Instant| time.duration_since(invocation.started_at) >= threshold;
-            if is_stalled_at(now) && !is_stalled_at(previous_check) {
+            if !is_stalled_at(now) {
+                delay = delay.min(threshold.saturating_sub(now.duration_since(invocation.started_at)));
+            } else if !is_stalled_at(previous_check) {
                 tracing::warn!(
                     listener = shared.listener.id,
                     message_id = invocation.delivery.headers().jms_message_id(),
