@@ -113,7 +113,7 @@ struct SessionState {
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
-    /// Subscriptions that have unsettled deliveries.
+    /// The ids of the subscriptions that have unsettled deliveries.
     unsettled: NumberSet,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
     async_producers: LookupMap<Destination, AsyncProducer>,
