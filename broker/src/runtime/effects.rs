@@ -7,7 +7,7 @@ use corriere_core::text::Escaped;
 use corriere_store::Completion;
 
 use super::BrokerRuntime;
-use super::recorder::Records;
+use super::recorder::Updates;
 use super::work::Work;
 use crate::machine::{Discard, FlowWarning, Input, QuarantinedMessage};
 
@@ -30,7 +30,7 @@ impl BrokerRuntime {
     }
 
     /// Passes records to the store. Blocks until the store has written them.
-    pub(super) fn record_catching_panic(&self, Records { attempts, marks }: &Records) {
+    pub(super) fn record_catching_panic(&self, Updates { attempts, marks }: &Updates) {
         let result = catch_panic_sync(|| {
             if let Some(record) = &self.opened.attempts {
                 attempts.iter().for_each(|update| record(update.slot, update.attempt));

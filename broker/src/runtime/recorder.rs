@@ -1,7 +1,7 @@
 //! Writes dispatch marks and delivery attempts to the store outside the effect queue, so that a slow store delays
 //! only the consumers that depend on these records.
 //!
-//! Records are written in groups, one group at a time. An effect that concerns a waiting consumer is held with the
+//! Updates are written in groups, one group at a time. An effect that concerns a waiting consumer is held with the
 //! consumer's newest group, and is released to the effect queue when that group has been written. The effects of one
 //! consumer therefore keep their order, and deliveries still precede the receipt that promises them.
 
@@ -59,18 +59,18 @@ impl Follows {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Records {
+pub(super) struct Updates {
     pub(super) attempts: Vec<SlotUpdate>,
     pub(super) marks: Vec<(u32, DispatchMark)>,
 }
 
-impl Records {
+impl Updates {
     fn is_empty(&self) -> bool {
         self.attempts.is_empty() && self.marks.is_empty()
     }
 }
 
-/// The consumers that wait for one group of records, and their effects.
+/// The consumers that wait for one group of updates, and their effects.
 #[derive(Debug, Default)]
 struct Waiters {
     consumers: BTreeSet<ConsumerKey>,
@@ -96,20 +96,20 @@ const NEXT: usize = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    /// The records of the next group.
-    next: Records,
+    /// The updates of the next group.
+    next: Updates,
     is_writing: bool,
     waiters: [Waiters; 2],
 }
 
 impl Recorder {
-    /// Adds the records of a state machine step, and makes `consumers` wait for all records so far.
-    pub(super) fn add(&mut self, records: Records, consumers: Vec<ConsumerKey>) {
+    /// Adds the updates of a state machine step, and makes `consumers` wait for all updates so far.
+    pub(super) fn add(&mut self, updates: Updates, consumers: Vec<ConsumerKey>) {
         if self.next.is_empty() {
-            self.next = records;
+            self.next = updates;
         } else {
-            self.next.attempts.extend(records.attempts);
-            for (slot, mark) in records.marks {
+            self.next.attempts.extend(updates.attempts);
+            for (slot, mark) in updates.marks {
                 // Consecutive steps usually rewrite the same slot.
                 self.next.marks.pop_if(|(last, _)| *last == slot);
                 self.next.marks.push((slot, mark));
@@ -168,8 +168,8 @@ impl Recorder {
         !self.is_writing && self.next.is_empty()
     }
 
-    /// Takes the next group of records. The caller must write them and then call [`Recorder::end_write`].
-    pub(super) fn begin_write(&mut self) -> Option<Records> {
+    /// Takes the next group of updates. The caller must write them and then call [`Recorder::end_write`].
+    pub(super) fn begin_write(&mut self) -> Option<Updates> {
         if !self.is_due() {
             return None;
         }

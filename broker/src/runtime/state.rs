@@ -12,7 +12,7 @@ use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};
-use super::recorder::{Follows, Recorder, Records};
+use super::recorder::{Follows, Recorder, Updates};
 use super::work::{AdminReplySender, Work};
 use crate::machine::{Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId};
 
@@ -190,8 +190,8 @@ impl State {
                 .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
         }
         if self.records_deliveries {
-            let records = Records { attempts: effects.attempts, marks: effects.marks };
-            self.recorder.add(records, effects.await_delivery_log);
+            let updates = Updates { attempts: effects.attempts, marks: effects.marks };
+            self.recorder.add(updates, effects.await_delivery_log);
         }
         if !effects.load.is_empty() {
             self.work.pending.push_back(Work::Load(effects.load));
