@@ -30,10 +30,12 @@ pub(super) struct UnackedMessage {
 
 impl UnackedMessage {
     pub(super) fn new(id: MessageId, message: Message, failures: u32, is_last_attempt: bool) -> Self {
+        let attempts = Attempts::new(failures);
         Self {
             id,
-            message: Arc::new(message),
-            attempts: Attempts::new(failures),
+            // Once the message is shared, the consumer would have to copy it to mark it.
+            message: Arc::new(message.received(attempts.delivery_count())),
+            attempts,
             is_last_attempt,
             not_before: None,
             number: 0,
