@@ -9,6 +9,7 @@ use corriere_store::StoredId;
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::destinations::{ReplayWrite, RetainedIds, Swap};
+use super::facts::QueueSetting;
 use super::ids::{ConsumerKey, EntryKey, QueueKey, RequestId, TransactionKey};
 use super::store_writes::Continuation;
 use super::transactions::Decision;
@@ -50,8 +51,8 @@ pub(crate) enum OnStored {
     Replay(Box<ReplayWrite>),
     /// Rename a durable subscription.
     Rename(Box<Swap>),
-    /// Pause or resume a queue.
-    Pause { queue: QueueKey, is_paused: bool },
+    /// Apply a setting of a queue.
+    QueueSetting { queue: QueueKey, setting: QueueSetting, value: Option<Box<str>> },
     /// Log a warning if the store failed to record a virtual topic's new consumer queue.
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.

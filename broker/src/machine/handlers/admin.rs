@@ -19,6 +19,7 @@ use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::facts::QueueSetting;
 use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
@@ -65,8 +66,12 @@ impl Machine {
                 self.bind_new_queues();
                 result
             }
-            AdminRequest::KeepQueue(queue) => self.keep_queue(&queue),
-            AdminRequest::SetPaused(queue, is_paused) => self.request_pause(&queue, is_paused),
+            AdminRequest::KeepQueue(queue) => {
+                self.change_queue_setting(&queue, QueueSetting::Created, Some(""))
+            }
+            AdminRequest::SetPaused(queue, is_paused) => {
+                self.change_queue_setting(&queue, QueueSetting::Paused, is_paused.then_some(""))
+            }
             AdminRequest::DeleteSubscription(name) => self.unsubscribe(&name),
             AdminRequest::RenameSubscription(from, to) => self.rename_subscription(from, to),
             AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),

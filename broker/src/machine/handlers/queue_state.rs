@@ -1,7 +1,6 @@
 //! The persistent settings of a queue, such as that it is paused.
 //!
-//! Each is a fact. To add one, extend [`QueueSetting`], store it with `put_queue_setting`, and apply it in
-//! `recover_queue_setting`.
+//! Each is a fact. To add one, extend [`QueueSetting`] and `apply_queue_setting`, and call `change_queue_setting`.
 
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
@@ -14,27 +13,42 @@ use crate::machine::ids::{QueueKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Starts pausing or resuming a queue. The change takes effect when it is stored.
-    pub(super) fn request_pause(
+    /// Starts changing a setting, or removing it if `value` is `None`. The change takes effect when it is stored.
+    pub(super) fn change_queue_setting(
         &mut self,
         queue: &Destination,
-        is_paused: bool,
+        setting: QueueSetting,
+        value: Option<&str>,
     ) -> Result<(), ProviderError> {
         let key = self.find_lasting_queue(queue)?;
-        if is_paused {
-            self.put_queue_setting(key, QueueSetting::Paused, "");
-        } else {
-            self.writes.push(FactKey::Queue(queue.clone(), QueueSetting::Paused).delete());
+        match value {
+            Some(value) => self.put_queue_setting(key, setting, value),
+            None => self.writes.push(FactKey::Queue(queue.clone(), setting).delete()),
         }
-        self.writes.on_complete(OnStored::Pause { queue: key, is_paused });
+        self.writes.on_complete(OnStored::QueueSetting { queue: key, setting, value: value.map(Into::into) });
         Ok(())
     }
 
-    /// Makes a queue survive a restart even if it has never stored a message.
-    pub(super) fn keep_queue(&mut self, queue: &Destination) -> Result<(), ProviderError> {
-        let key = self.find_lasting_queue(queue)?;
-        self.put_queue_setting(key, QueueSetting::Created, "");
-        Ok(())
+    /// Puts a stored setting into effect, after a change and after a restart.
+    pub(super) fn apply_queue_setting(&mut self, key: QueueKey, setting: QueueSetting, value: Option<&str>) {
+        // The queue may have been deleted during the write.
+        let Some(queue) = self.destinations.queue_mut(key) else { return };
+        match setting {
+            QueueSetting::Paused => {
+                queue.dispatcher_mut().set_paused(value.is_some());
+                let consumers: Vec<_> = queue.dispatcher().consumers().collect();
+                self.context.schedule_queue(queue);
+                // Their pending redeliveries bypass the dispatcher.
+                for consumer in consumers {
+                    self.schedule_consumer(consumer);
+                }
+            }
+            QueueSetting::Created => {}
+            QueueSetting::Virtual => {
+                let name = queue.destination().clone();
+                self.destinations.recover_selection(&name, value.unwrap_or_default());
+            }
+        }
     }
 
     fn find_lasting_queue(&self, queue: &Destination) -> Result<QueueKey, ProviderError> {
@@ -50,18 +64,6 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.note_setting();
         self.writes.push(FactKey::Queue(queue.destination().clone(), setting).put(value.to_owned()));
-    }
-
-    pub(super) fn set_paused(&mut self, key: QueueKey, is_paused: bool) {
-        // The queue may have been deleted during the write.
-        let Some(queue) = self.destinations.queue_mut(key) else { return };
-        queue.dispatcher_mut().set_paused(is_paused);
-        let consumers: Vec<_> = queue.dispatcher().consumers().collect();
-        self.context.schedule_queue(queue);
-        // Their pending redeliveries bypass the dispatcher.
-        for consumer in consumers {
-            self.schedule_consumer(consumer);
-        }
     }
 
     pub(super) fn recover_queue_setting(
@@ -80,11 +82,7 @@ impl Machine {
         };
         let queue = self.destinations.queue_mut(key).ok_or("not a queue")?;
         queue.note_setting();
-        match setting {
-            QueueSetting::Paused => queue.dispatcher_mut().set_paused(true),
-            QueueSetting::Created => {}
-            QueueSetting::Virtual => self.destinations.recover_selection(name, value),
-        }
+        self.apply_queue_setting(key, setting, Some(value));
         Ok(())
     }
 

@@ -459,9 +459,9 @@ impl Machine {
                 OnStored::Enqueued(request) => self.confirm(request, Ok(Confirmation::Done)),
                 OnStored::Mailbox(write) => self.on_mailbox_stored(*write, outcome.is_ok()),
                 OnStored::Replay(write) => self.on_replay_stored(*write, outcome.is_ok()),
-                OnStored::Pause { queue, is_paused } => {
+                OnStored::QueueSetting { queue, setting, value } => {
                     if outcome.is_ok() {
-                        self.set_paused(queue, is_paused);
+                        self.apply_queue_setting(queue, setting, value.as_deref());
                     }
                 }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
