@@ -184,14 +184,12 @@ async fn report_usage(journal: &JournalStore, session: &Session, limit: u64, res
     }
 }
 
-/// Frees the files of consumed messages early while the journal is larger than `bytes`.
-async fn reclaim_above(journal: &Arc<JournalStore>, bytes: u64) -> Infallible {
+/// Frees and compacts segments early while the journal is larger than `bytes`.
+async fn reclaim_above(journal: &JournalStore, bytes: u64) -> Infallible {
     loop {
         sleep(RECLAIM_INTERVAL).await;
         if journal.used_bytes() > bytes {
-            let journal = Arc::clone(journal);
-            // A failed checkpoint is retried, or stops the node.
-            _ = blocking(move || journal.checkpoint()).await;
+            journal.clean_up_now();
         }
     }
 }

@@ -11,8 +11,8 @@ use corriere_journal::JournalStore;
 use corriere_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
 use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
 use corriere_store::{
-    Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction,
-    StoredId,
+    Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreEvent, StoreOperation,
+    StoreTransaction, StoredId,
 };
 
 use crate::certificates::Certificates;
@@ -421,6 +421,25 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
     }
     assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
     assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+}
+
+#[test]
+fn leader_compacts_a_full_store_without_waiting_for_the_cleanup_interval() {
+    let mut cluster = Cluster::new("sparse", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    cluster.journal.cleanup_interval = Duration::from_secs(3_600);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    for stored in 1..=60 {
+        assert!(write(&store, append(2 * stored, Message::bytes(vec![1; 10_000]), None)));
+        assert!(write(&store, append(2 * stored + 1, Message::text("stays"), None)));
+    }
+    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    for stored in 1..=60 {
+        let (stored, reason) = (StoredId(2 * stored), RemoveReason::Acknowledged);
+        assert!(write(&store, StoreOperation::Remove { stored, reason, transaction: None }));
+    }
     assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
 }
 

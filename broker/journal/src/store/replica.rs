@@ -38,6 +38,11 @@ impl JournalStore {
             + segments.large_files().iter().map(|(_, length)| length).sum::<u64>()
     }
 
+    /// Starts the checkpoint and compaction that otherwise follow `cleanup_interval`. Does not wait for them.
+    pub fn clean_up_now(&self) {
+        self.core.housekeeper.request_checkpoint();
+    }
+
     /// Makes the scrubber finish a pass at full speed, because the caller suspects damage. Does not wait for it.
     pub fn scrub_now(&self) {
         self.core.scrubber.hurry();
