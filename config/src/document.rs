@@ -11,7 +11,7 @@ use super::diagnostics::{ConfigError, ConfigErrors, origin, secret};
 use super::reader::ConfigReader;
 use super::source::file::{self, ConfigFile};
 use super::source::{environment, placeholder};
-use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path};
+use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path, schema};
 
 /// A raw configuration that has not been validated yet.
 ///
@@ -179,7 +179,13 @@ impl Document {
         let list = |reader: &ConfigReader<'_>, configuration: &Configuration| {
             let preset = configuration.broker.as_ref().and_then(|broker| broker.preset);
             let files = self.files.iter().map(|file| file.named.name.clone()).collect();
-            EffectiveConfig::new(files, reader, preset)
+            let mut listing = EffectiveConfig::new(files, reader, preset);
+            if let Some(broker) = &configuration.broker {
+                // This default depends on `store_limit`.
+                let length = format!("\"{}\"", schema::size(broker.store.max_file_length));
+                listing.set_default(&["broker"], &["store", "max_file_length"], &length, "default");
+            }
+            listing
         };
         let (_, listing, problems) = self.read_with(listeners, list);
         problems.into_result(listing)

@@ -250,7 +250,7 @@ impl Kind {
 }
 
 /// Formats a size in the largest binary unit that divides it evenly.
-pub(super) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     [(30, "GiB"), (20, "MiB"), (10, "KiB")]
         .into_iter()
         .find(|(bits, _)| bytes >= 1 << bits && bytes.trailing_zeros() >= *bits)

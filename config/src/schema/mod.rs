@@ -13,6 +13,7 @@ mod markdown;
 mod tests;
 
 pub use json::json_schema;
+pub(crate) use key::size;
 pub use key::{KeySchema, Kind};
 use linkme::distributed_slice;
 

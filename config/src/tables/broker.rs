@@ -148,6 +148,7 @@ pub struct EmbeddedBrokerConfig {
 impl EmbeddedBrokerConfig {
     fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
         self.admin.take_if(|address| address.value == "off");
+        self.store.fit_segments(table, self.replication.is_some());
         remove_duplicate_patterns(table, "policies", &mut self.policies, |policy| &policy.pattern);
         Some(self)
     }

@@ -4,17 +4,22 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use crate::reader::TableReader;
-use crate::schema::Kind;
+use crate::schema::{Kind, size};
 use crate::table::Table;
-use crate::{ExplicitKeys, Setting};
+use crate::{ConfigError, ExplicitKeys, Setting};
 
 const MIN_FILE_LENGTH: u64 = 16 << 10;
+/// The fewest segments in `store_limit`. The journal and the users' shares take up to seven.
+const MIN_SEGMENTS: u64 = 12;
+/// The fewest segments of the default length in `store_limit`.
+const DEFAULT_SEGMENTS: u64 = 32;
+const PAGE_BYTES: u64 = 4096;
 /// The names of the files and subdirectories that the store reserves in its directory.
 const RESERVED_NAMES: [&str; 6] = ["lock", "attempts", "journal", "kr-store", "tmp-storage", "replication"];
 
 /// The message store settings.
 #[derive(Clone, Debug, PartialEq, Table)]
-#[table(default, finish)]
+#[table(default)]
 #[non_exhaustive]
 pub struct StoreConfig {
     /// The keys that the table sets.
@@ -37,11 +42,11 @@ pub struct StoreConfig {
     #[key(default = "32MiB", min = MIN_FILE_LENGTH as i64, max = 1 << 30)]
     #[key(equivalent = "`maxFileLength`, `journalMaxFileLength`")]
     pub max_file_length: u64,
-    /// Maximum disk space for segments, spare segments, large messages and the checkpoint. Must be at least six
+    /// Maximum disk space for segments, spare segments, large messages and the checkpoint. Must be at least 12
     /// times `max_file_length` plus 2 MiB. At the limit, sends block for up to `send_timeout` and then fail,
     /// while consumers continue.
     #[key(min = min_store_limit(MIN_FILE_LENGTH) as i64, equivalent = "`storeUsage`")]
-    #[key(expects = "a size such as \"10GiB\", at least six times `max_file_length` plus 2 MiB")]
+    #[key(expects = "a size such as \"10GiB\", at least 12 times `max_file_length` plus 2 MiB")]
     pub store_limit: Option<u64>,
     /// Whether acknowledgements are fsynced before they are confirmed. If `false`, a power failure can lose the
     /// last 100 ms of acks, and those messages are redelivered. Has no effect when `sync_on_write = false`.
@@ -72,12 +77,27 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
-        if self.store_limit.is_some_and(|limit| limit < min_store_limit(self.max_file_length)) {
-            table.reject(Self::key("store_limit"));
+    /// Determines the effective `max_file_length`, and checks that `store_limit` has room for enough segments.
+    pub(super) fn fit_segments(&mut self, broker: &TableReader<'_>, is_replicated: bool) {
+        let Some(limit) = self.store_limit else { return };
+        // The members of a cluster exchange segments, and can have different limits.
+        if self.explicit.get("max_file_length").is_none() && !is_replicated {
+            self.max_file_length =
+                self.max_file_length.min(limit / DEFAULT_SEGMENTS / PAGE_BYTES * PAGE_BYTES);
+        }
+        let minimum = min_store_limit(self.max_file_length);
+        if limit < minimum {
+            let reason = format!(
+                "segments of {} need a limit of at least {}; raise it, or lower `broker.store.max_file_length`",
+                size(self.max_file_length),
+                size(minimum)
+            );
+            broker.report(ConfigError::Invalid {
+                location: broker.nested_location(&["store", "store_limit"]),
+                reason,
+            });
             self.store_limit = None;
         }
-        Some(self)
     }
 }
 
@@ -94,5 +114,5 @@ fn is_valid_archive_path(archive: &str) -> bool {
 
 /// Returns the smallest valid `store_limit` for journal segments of `max_file_length` bytes.
 const fn min_store_limit(max_file_length: u64) -> u64 {
-    6 * max_file_length + (2 << 20)
+    MIN_SEGMENTS * max_file_length + (2 << 20)
 }

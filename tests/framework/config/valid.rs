@@ -184,6 +184,14 @@ fn every_supported_table_and_key_is_parsed() {
 }
 
 #[test]
+fn small_store_limit_shortens_the_default_segments() {
+    for (limit, segment_bytes) in [("64MiB", 2 << 20), ("50GiB", 32 << 20)] {
+        let configuration = read(&format!("[broker.store]\nstore_limit = '{limit}'")).unwrap();
+        assert_eq!(configuration.broker.unwrap().store.max_file_length, segment_bytes);
+    }
+}
+
+#[test]
 fn message_store_settings_are_parsed() {
     let broker = |text: &str| read(text).unwrap().broker.unwrap();
     assert_eq!(broker("[broker]").data_directory, None);
@@ -196,7 +204,7 @@ fn message_store_settings_are_parsed() {
 
         [broker.store]
         max_file_length = "16KiB"
-        store_limit = "2144KiB"
+        store_limit = "2240KiB"
         ack_sync = true
         checkpoint_size = "1MiB"
         cleanup_interval = "5s"
@@ -210,7 +218,7 @@ fn message_store_settings_are_parsed() {
     assert!(!broker.sync_on_write);
     let parsed = broker.store;
     assert_eq!(parsed.max_file_length, 16 << 10);
-    assert_eq!(parsed.store_limit, Some(2_144 << 10));
+    assert_eq!(parsed.store_limit, Some(2_240 << 10));
     assert!(parsed.ack_sync);
     assert_eq!(parsed.checkpoint_size, 1 << 20);
     assert_eq!(parsed.cleanup_interval, Duration::from_secs(5));

@@ -46,8 +46,6 @@ use crate::config::{
 
 /// Journal segment lengths are rounded down to a multiple of this size.
 const PAGE_BYTES: u64 = 4096;
-/// The fewest segments of the default length in `store_limit`. The journal and the users' shares take up to seven.
-const SEGMENTS_PER_LIMIT: u64 = 32;
 
 /// The application's embedded broker and its acceptors. Both are stopped when this value is dropped.
 #[derive(Debug)]
@@ -300,15 +298,7 @@ fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptions> {
 pub(crate) fn journal_options(table: &EmbeddedBrokerConfig, directory: &Path) -> JournalOptions {
     let store = &table.store;
     let mut options = JournalOptions::new(directory);
-    let mut segment_bytes = store.max_file_length;
-    // The members of a cluster exchange segments, and can have different limits.
-    if let Some(limit) = store.store_limit
-        && store.explicit.get("max_file_length").is_none()
-        && table.replication.is_none()
-    {
-        segment_bytes = segment_bytes.min(limit / SEGMENTS_PER_LIMIT);
-    }
-    options.max_file_length = segment_bytes / PAGE_BYTES * PAGE_BYTES;
+    options.max_file_length = store.max_file_length / PAGE_BYTES * PAGE_BYTES;
     options.sync_on_write = table.sync_on_write;
     options.ack_sync = store.ack_sync;
     options.cleanup_interval = store.cleanup_interval;

@@ -173,15 +173,6 @@ fn broker_has_the_same_defaults_with_and_without_a_configuration() {
 }
 
 #[test]
-fn small_store_limit_shortens_the_default_segments() {
-    let mut table = EmbeddedBrokerConfig::default();
-    for (limit, segment_bytes) in [(256 << 20, 8 << 20), (50 << 30, 32 << 20)] {
-        table.store.store_limit = Some(limit);
-        assert_eq!(journal_options(&table, Path::new("data")).max_file_length, segment_bytes);
-    }
-}
-
-#[test]
 fn documented_defaults_match_actual_defaults() {
     let documented = |key: Key| key.schema.default.map(str::to_owned);
     let defaults = effective_settings(&config_text(|_| None));

@@ -172,12 +172,7 @@ impl Translator {
         if let (source, Some(limit)) = self.disk_limit(usage, "storeUsage/storeUsage", 100 * GIB)
             && has_journal
         {
-            let mut lines = format!("store_limit = {}", size(limit));
-            // The limit must leave room for several segments.
-            if limit < 256 * MIB {
-                lines = format!("{lines}\nmax_file_length = {}", size(limit / 8));
-            }
-            self.set(source, "broker.store", lines);
+            self.set(source, "broker.store", format!("store_limit = {}", size(limit)));
         }
 
         let fails_at_once = self.is_set(usage, "sendFailIfNoSpace");
