@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::collections::LookupMap;
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
+use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, MessageError, MessageId, Timestamp, TransactionId, Xid};
 use corriere_store::codec::fields::{DecodeError, FieldReader};
 use corriere_store::producers::sender;
@@ -21,6 +22,8 @@ use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::TransactionKey;
 
 const MAX_ID_BYTES: usize = 512;
+/// Bounds a commit, which stores all of its ids in one batch while other senders wait.
+const MAX_IDS_PER_TRANSACTION: usize = 20_000;
 const IMPORT_USER: &str = "$corriere.import";
 
 /// A duplicate id, and the destination and user within which it must be unique.
@@ -146,6 +149,17 @@ impl DuplicateIds {
 
     pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
         self.claims.get(key).map(|(claim, _)| claim)
+    }
+
+    /// Fails if `transaction` may not claim another id. Waiting cannot cure that, so the error is not back pressure.
+    pub(crate) fn check_room(&self, transaction: &TransactionKey) -> Result<(), ProviderError> {
+        if self.by_transaction.get(transaction).map_or(0, Vec::len) < MAX_IDS_PER_TRANSACTION {
+            return Ok(());
+        }
+        let reason = format!(
+            "it has more than {MAX_IDS_PER_TRANSACTION} messages with `{DUPLICATE_ID}`; commit more often"
+        );
+        Err(ProviderError::RolledBack { transaction: transaction.1.to_string(), reason, is_full: false })
     }
 
     pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, persistence: Persistence) {

@@ -82,7 +82,11 @@ impl Machine {
         self.destinations.check_declared(destination)?;
         self.check_send_cost(&send.message)?;
         self.check_room_to_retain(connection, send)?;
-        DuplicateKey::of(&send.message, self.destinations.config())?;
+        if DuplicateKey::of(&send.message, self.destinations.config())?.is_some()
+            && let Some(id) = &send.transaction
+        {
+            self.duplicate_ids.check_room(&transaction_key(connection, id))?;
+        }
         Ok(())
     }
 
