@@ -17,8 +17,8 @@ use crate::error::{Error, Failure};
 
 /// The size of the messages that one request loads, in bytes, unless a single message is larger.
 const LOAD_BYTES: u64 = 4 << 20;
-/// The size above which copying or checksumming data would delay the node's heartbeats, in bytes.
-pub(super) const LARGE_BYTES: u64 = 4 << 20;
+/// The size above which processing data would delay the node's heartbeats, in bytes. It can hold thousands of operations.
+pub(super) const LARGE_BYTES: u64 = 512 << 10;
 
 /// Opens a journal as a replica. `directory` is the node's directory, for errors. A later failure of the journal
 /// sets `failure`.
