@@ -7,11 +7,11 @@ use corriere_core::nearest::nearest;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
-use corriere_core::{Clock, Destination, DestinationKind, Xid};
+use corriere_core::{Clock, Destination, DestinationKind, Message, Xid};
 use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use tokio::runtime::Handle;
 
-use crate::admin::{QueueCursor, QueueError, QueueHandle, job_senders};
+use crate::admin::{QueueCursor, QueueError, QueueHandle, job_senders, retained};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
@@ -107,11 +107,33 @@ impl Broker {
         self.0.query(|machine| machine.destination_status(destination, &machine.holds(), now))
     }
 
-    /// Returns the number of messages with the property `ActiveMQ.Retain` that the matching topics retain.
+    /// Returns the matching topics that retain a message with the property `ActiveMQ.Retain`.
     #[doc(hidden)]
     #[must_use]
-    pub fn retained_count(&self, topics: &Destination) -> u64 {
-        self.0.query(|machine| machine.retained_count(topics))
+    pub fn retaining_topics(&self, topics: &Destination) -> Vec<Destination> {
+        self.0.query(|machine| machine.retaining_topics(topics))
+    }
+
+    /// Returns the message that `topic` retains, if any.
+    ///
+    /// # Errors
+    /// Fails if the store cannot read the message.
+    #[doc(hidden)]
+    pub async fn load_retained(&self, topic: &Destination) -> Result<Option<Arc<Message>>, StoreError> {
+        retained::load(&self.0, topic).await
+    }
+
+    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Returns how many
+    /// messages were handled before memory or the store was full.
+    ///
+    /// # Errors
+    /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for retained messages.
+    #[doc(hidden)]
+    pub async fn import_retained(
+        &self,
+        messages: Vec<(Destination, Message)>,
+    ) -> Result<usize, ProviderError> {
+        Ok(self.0.run_admin_request(AdminRequest::ImportRetained(messages)).await?.done as usize)
     }
 
     /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.

@@ -18,7 +18,7 @@ use crate::model::{DestinationQuery, EXPORT_VERSION, Record, SubscriptionDefinit
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Exports queues and durable subscriptions with their pending messages, as one JSON record per line.
+/// Exports retained messages, and queues and durable subscriptions with their messages, as one JSON record per line.
 ///
 /// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
 /// XA branches and the MQTT subscriptions, which only a backup contains. If a message cannot be read, the response
@@ -33,10 +33,16 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     let broker = caller.broker();
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
     let schedules = broker.schedules();
+    let retaining_topics = match &only {
+        None => broker.retaining_topics(&Destination::topic(">")?),
+        Some(topic) if topic.is_topic() && topic.is_physical() => broker.retaining_topics(topic),
+        Some(_) => Vec::new(),
+    };
     if let Some(destination) = &only {
         caller.require(Permission::Read, destination)?;
-        let exists =
-            broker.counts(destination).is_some() || schedules.iter().any(|(it, _)| it == destination);
+        let exists = broker.counts(destination).is_some()
+            || !retaining_topics.is_empty()
+            || schedules.iter().any(|(it, _)| it == destination);
         if !exists || destination.is_temporary() {
             return Err(missing(destination));
         }
@@ -77,19 +83,22 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     };
     let mut preamble = VecDeque::from([header]);
     let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
-    let topics = match only {
-        Some(destination) => destination,
-        None => Destination::topic(">")?,
-    };
-    let retained_messages = broker.retained_count(&topics);
-    if prepared > 0 || mqtt_subscriptions > 0 || retained_messages > 0 {
+    if prepared > 0 || mqtt_subscriptions > 0 {
         preamble.push_back(Record::Omitted {
             prepared_branches: prepared as u64,
             mqtt_subscriptions,
-            retained_messages,
+            retained_messages: 0,
         });
     }
-    let exporter = Exporter { caller, preamble, sections, cursor: None, messages: 0, is_finished: false };
+    let exporter = Exporter {
+        caller,
+        preamble,
+        retaining_topics: retaining_topics.into(),
+        sections,
+        cursor: None,
+        messages: 0,
+        is_finished: false,
+    };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
@@ -117,6 +126,8 @@ struct Exporter {
     caller: Caller,
     /// The records that precede the first section.
     preamble: VecDeque<Record>,
+    /// The topics whose retained messages remain to be exported.
+    retaining_topics: VecDeque<Destination>,
     /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
     /// section and a cursor over the section's messages.
     sections: VecDeque<(Record, QueueCursor)>,
@@ -141,6 +152,13 @@ impl Exporter {
     async fn next_record(&mut self) -> Result<Record, BoxError> {
         if let Some(record) = self.preamble.pop_front() {
             return Ok(record);
+        }
+        while let Some(topic) = self.retaining_topics.pop_front() {
+            if let Some(message) = self.caller.broker().load_retained(&topic).await? {
+                self.messages += 1;
+                let message = Box::new(message.as_ref().into());
+                return Ok(Record::Retained { topic: topic.name().to_owned(), message });
+            }
         }
         if let Some(cursor) = &mut self.cursor
             && let Some(result) = cursor.next().await

@@ -70,6 +70,8 @@ struct Importer {
     target: Option<QueueHandle>,
     /// The messages and their duplicate ids.
     batch: Vec<(Message, Option<Arc<str>>)>,
+    /// The retained messages of the batch, and their topics.
+    retained: Vec<(Destination, Message)>,
     batch_bytes: usize,
     result: ImportResult,
 }
@@ -111,7 +113,8 @@ impl Importer {
                 "an export must start with one `header` and finish with one `end`",
             ));
         }
-        if self.batch_bytes >= BATCH_BYTES || !matches!(record, Record::Message(_) | Record::Transfer { .. })
+        if self.batch_bytes >= BATCH_BYTES
+            || !matches!(record, Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. })
         {
             self.flush(caller).await?;
         }
@@ -125,6 +128,7 @@ impl Importer {
                 caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
                 caller.audit.add("omitted_retained_messages", retained_messages);
             }
+            Record::Retained { topic, message } => self.add_retained(caller, &topic, *message).await?,
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;
                 if self.declared_only {
@@ -182,10 +186,28 @@ impl Importer {
         Ok(())
     }
 
+    async fn add_retained(&mut self, caller: &Caller, topic: &str, data: MessageData) -> ApiResult<()> {
+        if data.id.is_none() {
+            return Err(ApiError::bad_request("a `retained` message needs an `id`"));
+        }
+        let topic = Destination::topic(topic)?;
+        if self.declared_only {
+            check_declared(caller, &topic).await?;
+        }
+        let message = Message::try_from(data)?;
+        self.batch_bytes += message.size();
+        self.retained.push((topic, message));
+        Ok(())
+    }
+
     async fn flush(&mut self, caller: &Caller) -> ApiResult<()> {
-        let Some(target) = &self.target else { return Ok(()) };
-        let count = self.batch.len();
-        let imported = target.import_with_ids(std::mem::take(&mut self.batch)).await?;
+        let (count, mut imported) = (self.retained.len() + self.batch.len(), 0);
+        if !self.retained.is_empty() {
+            imported += caller.broker().import_retained(std::mem::take(&mut self.retained)).await?;
+        }
+        if let Some(target) = &self.target {
+            imported += target.import_with_ids(std::mem::take(&mut self.batch)).await?;
+        }
         self.batch_bytes = 0;
         self.result.messages += imported as u64;
         caller.audit.add("imported", &self.result);

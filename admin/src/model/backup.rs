@@ -31,9 +31,16 @@ pub enum Record {
         /// The number of persistent MQTT sessions and of MQTT shared subscriptions.
         #[serde(default)]
         mqtt_subscriptions: u64,
-        /// The number of messages that topics retain because their publishers asked for it.
+        /// The number of retained messages. Only the exports of older brokers omit them.
         #[serde(default)]
         retained_messages: u64,
+    },
+    /// The message that a topic retains. An import does not publish it, and skips it if the topic already retains one.
+    Retained {
+        /// The topic name, without the `topic://` prefix.
+        topic: String,
+        /// The message.
+        message: Box<MessageData>,
     },
     /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {
@@ -62,7 +69,7 @@ pub enum Record {
     },
     /// The last record. An export without this record is incomplete.
     End {
-        /// The number of `message` and `transfer` records in the export.
+        /// The number of `message`, `retained` and `transfer` records in the export.
         messages: u64,
     },
 }

@@ -3,6 +3,7 @@
 mod browse;
 pub(crate) mod job_senders;
 mod queue_handle;
+pub(crate) mod retained;
 mod scheduler;
 
 pub use browse::{PendingMessage, QueueCursor};

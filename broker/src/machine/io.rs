@@ -265,6 +265,9 @@ pub enum AdminRequest {
     /// duplicate id counts as done if the recipient has already imported that id. The import stops at the first
     /// message that does not fit in memory or in the store, or whose duplicate id is still being stored.
     Import(Recipient, Vec<(Arc<Message>, Option<Arc<str>>)>),
+    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Stops at the
+    /// first message that does not fit.
+    ImportRetained(Vec<(Destination, Message)>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),
     /// Creates the missing queues and topics that a destination names, and charges them to the account.

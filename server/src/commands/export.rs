@@ -138,7 +138,7 @@ fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents
         match serde_json::from_str(&line)
             .with_context(|| format!("line {number} is not a valid export record"))?
         {
-            Record::Message(_) | Record::Transfer { .. } => count += 1,
+            Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. } => count += 1,
             Record::Omitted { prepared_branches, mqtt_subscriptions, retained_messages } => {
                 if prepared_branches > 0 {
                     omissions.push(format!("{prepared_branches} prepared XA branch(es)"));

@@ -149,3 +149,21 @@ async fn import_into_a_full_broker_reports_the_number_of_imported_messages() {
     let expected = format!("({} messages were imported)", target.texts("work").len());
     assert!(status == 507 && error.contains(&expected), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_retains_messages_without_publishing_them_or_replacing_newer_ones() {
+    let ((_source, source), (app, target)) = (start("").await, start("").await);
+    for (client, topic, text) in [(&source, "a", "old"), (&source, "b", "old"), (&target, "b", "new")] {
+        let body =
+            json!({ "messages": [{ "body": { "text": text }, "properties": { "ActiveMQ.Retain": true } }] });
+        client.ok(&format!("POST topics/{topic}/messages"), &body.to_string());
+    }
+    let session = session(&app, "").await;
+    let subscriber = session.create_consumer(&Destination::topic("a").unwrap()).await.unwrap();
+
+    assert_eq!(target.ok("POST import", &source.call("GET export", "").1)["messages"], 2);
+    let retained = target.get("mqtt/retained");
+    assert_eq!(retained[0]["preview"], "old");
+    assert_eq!(retained[1]["preview"], "new");
+    assert!(subscriber.receive_no_wait().await.unwrap().is_none());
+}

@@ -506,9 +506,14 @@ impl RetainedMessages {
         })
     }
 
-    /// Returns the number of flagged messages on the topics that match `destination`.
-    pub(crate) fn count_flagged(&self, destination: &Destination) -> u64 {
-        self.histories(destination).filter(|it| it.flagged.is_some()).count() as u64
+    /// Returns the topics that match `destination` and have a flagged message.
+    pub(crate) fn flagged_topics(&self, destination: &Destination) -> Vec<Destination> {
+        self.histories(destination).filter(|it| it.flagged.is_some()).map(|it| it.topic.clone()).collect()
+    }
+
+    /// Returns the stored id of the flagged message of `topic`, and the message unless it is paged out.
+    pub(crate) fn find_flagged(&self, topic: &Destination) -> Option<(StoredId, Option<Arc<Message>>)> {
+        self.flagged(topic.name()).map(|it| (it.ids.stored, it.body.clone()))
     }
 
     /// Returns the retained messages of all topics that match `destination`, in publication order, and whether those

@@ -8,8 +8,9 @@
 
 use std::sync::Arc;
 
+use corriere_core::message::RETAIN;
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Destination, DiscardReason, Message};
+use corriere_core::{Destination, DiscardReason, Message, Value};
 use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
 
 use super::routing::{check_physical, check_sendable};
@@ -57,6 +58,7 @@ impl Machine {
                 Ok(())
             }
             AdminRequest::Import(recipient, messages) => self.import(id, &recipient, messages),
+            AdminRequest::ImportRetained(messages) => self.import_retained(id, messages),
             AdminRequest::CreateDestination(destination) => {
                 internal::check(&destination).and_then(|()| self.create_destination(&destination)).map(drop)
             }
@@ -145,6 +147,31 @@ impl Machine {
                 _usage: self.destinations.add_incoming(target),
             };
             self.store_import(request, routed, key);
+        }
+        Ok(())
+    }
+
+    fn import_retained(
+        &mut self,
+        request: RequestId,
+        messages: Vec<(Destination, Message)>,
+    ) -> Result<(), ProviderError> {
+        for (topic, mut message) in messages {
+            check_physical(&topic, "imported")?;
+            internal::check(&topic)?;
+            // What a client has published to this broker is probably newer than the export.
+            if self.retained.find_flagged(&topic).is_none() {
+                message.headers_mut().destination = Some(topic.clone());
+                message.properties_mut_unchecked().set_unchecked(RETAIN, Value::Boolean(true));
+                let message = Arc::new(message);
+                self.retained.check_room(&topic, &message)?;
+                if !self.admit_copy(&topic, &message) {
+                    break;
+                }
+                let routed = self.cache.next_id();
+                self.retain_flagged(&topic, &message, routed);
+            }
+            self.transfers.count(request, |counts| counts.done += 1);
         }
         Ok(())
     }

@@ -19,9 +19,12 @@ use crate::machine::store_writes::SideWrites;
 use crate::machine::warnings::WarningKind;
 
 impl Machine {
-    /// Returns the number of messages with the `RETAIN` property that the topics matching `topics` retain.
-    pub(crate) fn retained_count(&self, topics: &Destination) -> u64 {
-        self.retained.count_flagged(topics)
+    pub(crate) fn retaining_topics(&self, topics: &Destination) -> Vec<Destination> {
+        self.retained.flagged_topics(topics)
+    }
+
+    pub(crate) fn find_retained(&self, topic: &Destination) -> Option<(StoredId, Option<Arc<Message>>)> {
+        self.retained.find_flagged(topic)
     }
 
     /// Fails if the message asks to be retained and its user or its transaction has no room for that.
@@ -105,7 +108,12 @@ impl Machine {
     }
 
     /// Returns `false` if `message` does not fit. The topic then has no retained message, rather than an outdated one.
-    fn retain_flagged(&mut self, topic: &Destination, message: &Message, routed: StoredId) -> bool {
+    pub(super) fn retain_flagged(
+        &mut self,
+        topic: &Destination,
+        message: &Message,
+        routed: StoredId,
+    ) -> bool {
         let (fits, empty) = (self.retained.fits_overdraft(topic, message), Message::new(Body::Empty));
         if !fits {
             self.report_discard(topic, DiscardReason::NotRetained);
