@@ -16,8 +16,9 @@ pub(crate) const LINGER: Duration = Duration::from_millis(100);
 const ACK_LINGER: Duration = Duration::from_millis(1);
 
 /// Maximum time that the writer thread spins while waiting for a submission, before it sleeps. A producer
-/// that sends in a loop submits its next message faster than a sleeping thread can wake up.
-const MAX_POLL: Duration = Duration::from_micros(100);
+/// that sends in a loop submits its next message faster than a sleeping thread can wake up. The limit
+/// includes such a wakeup, because a thread that has slept once would otherwise never spin again.
+const MAX_POLL: Duration = Duration::from_micros(250);
 
 /// The records of open transactions are buffered in memory. Once this many bytes are buffered, they are
 /// written to the journal without waiting for a commit.
@@ -270,7 +271,8 @@ impl WriteQueue {
             && !state.fast_path_is_awaited
             && idle_since.elapsed() < MAX_POLL
         {
-            MutexGuard::unlocked(&mut state, || (0..64).for_each(|_| std::hint::spin_loop()));
+            // The producer that this thread has just woken may be waiting for the same core.
+            MutexGuard::unlocked(&mut state, std::thread::yield_now);
         }
         loop {
             let sync_at = state.unsynced_since.map(|since| since + LINGER);
