@@ -395,11 +395,18 @@ impl Core {
     /// Preallocates journal segments and checkpoint space. If the store was full and now has enough space,
     /// marks it as no longer full.
     fn housekeep(&self) {
-        // A lightly used store preallocates only its first segment and the reserved segments. A full store
-        // tries to allocate extra segments, to detect when space is available again.
-        let wants_extra =
-            self.housekeeper.is_write_heavy.load(Ordering::Relaxed) || self.status.full().is_some();
-        let extra = if wants_extra { EXTRA_SPARES } else { usize::from(self.segments.live().is_empty()) };
+        let live = self.segments.live().len();
+        let extra = if self.status.full().is_some() {
+            // The attempt to allocate them detects when space is available again.
+            EXTRA_SPARES
+        } else if self.housekeeper.is_write_heavy.load(Ordering::Relaxed) {
+            // Filling a spare with zeros slows down commits. A journal whose consumers keep up alternates between two
+            // segments.
+            live.clamp(1, EXTRA_SPARES)
+        } else {
+            // A lightly used store preallocates only its first segment.
+            usize::from(live == 0)
+        };
         if let Err(error) = self.segments.trim_spares(0) {
             tracing::debug!(%error, "cannot delete spare segment");
         }

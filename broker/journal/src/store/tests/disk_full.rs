@@ -240,7 +240,10 @@ fn store_preallocates_extra_segments_only_when_the_write_volume_grows() {
     // With more writes, extra segments are preallocated.
     (2..=20).for_each(|stored| store.ok(send(stored)));
     store.store.housekeep();
-    assert_eq!((segments.live().len(), segments.spares()), (1, Segments::RESERVED_SPARES + 2));
+    assert_eq!((segments.live().len(), segments.spares()), (1, Segments::RESERVED_SPARES + 1));
+    (21..=140).for_each(|stored| store.ok(send(stored)));
+    store.store.housekeep();
+    assert_eq!(segments.spares(), Segments::RESERVED_SPARES + 2);
 }
 
 #[test]

@@ -34,6 +34,11 @@ fn load(store: &JournalStore, ids: &[u64]) -> Vec<(StoredId, Result<Arc<Message>
 }
 
 /// Uses `/dev/shm`, so that the archive is on a different file system.
+/// Returns whether a busy store has its two reserved spares, and one more for each of its first two live segments.
+fn has_all_spares(store: &JournalStore) -> bool {
+    store.core.segments.spares() >= 2 + store.core.segments.live().len().min(2)
+}
+
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs `/dev/shm`")]
 fn segments_can_be_archived_to_a_different_file_system() {
@@ -178,7 +183,7 @@ fn automatic_checkpoints_reclaim_segments() {
             wait(&submit(&store, remove(from + 2_000))).unwrap();
             store.core.segments.live().len() <= 3
         });
-        wait_until("spares are preallocated", || store.core.segments.spares() >= 4);
+        wait_until("spares are preallocated", || has_all_spares(&store));
         store.close().unwrap();
     }
 }
@@ -199,7 +204,7 @@ fn busy_store_reuses_obsolete_segments_before_a_checkpoint_is_due() {
         wait(&submit(&store, remove(stored))).unwrap();
         let filled_segments = segments.live().last().unwrap().base.0 / segment_bytes;
         if filled_segments > 0 {
-            wait_until("the used spare is replaced", || segments.spares() >= 4);
+            wait_until("the used spare is replaced", || has_all_spares(&store));
         }
         if filled_segments == 6 {
             break;
