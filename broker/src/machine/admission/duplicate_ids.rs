@@ -258,3 +258,25 @@ impl DuplicateIds {
         keys.iter().map(|key| key.fact_key().delete()).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::ids::NO_CONNECTION;
+
+    #[test]
+    fn transaction_claims_a_limited_number_of_ids() {
+        let (mut ids, queue) = (DuplicateIds::default(), Destination::queue("orders").unwrap());
+        let transaction = (NO_CONNECTION, TransactionId::Local(1));
+        for number in 0..MAX_IDS_PER_TRANSACTION {
+            ids.check_room(&transaction).unwrap();
+            let key = DuplicateKey::new(queue.clone(), "".into(), number.to_string().into());
+            ids.claim(key, Claim::Transaction(transaction.clone()), Persistence::OnSuccess);
+        }
+        assert!(matches!(
+            ids.check_room(&transaction),
+            Err(ProviderError::RolledBack { is_full: false, .. })
+        ));
+        ids.check_room(&(NO_CONNECTION, TransactionId::Local(2))).unwrap();
+    }
+}
