@@ -33,12 +33,12 @@ fn load(store: &JournalStore, ids: &[u64]) -> Vec<(StoredId, Result<Arc<Message>
     wait(&receiver)
 }
 
-/// Uses `/dev/shm`, so that the archive is on a different file system.
 /// Returns whether a busy store has its two reserved spares, and one more for each of its first two live segments.
 fn has_all_spares(store: &JournalStore) -> bool {
     store.core.segments.spares() >= 2 + store.core.segments.live().len().min(2)
 }
 
+/// Uses `/dev/shm`, so that the archive is on a different file system.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs `/dev/shm`")]
 fn segments_can_be_archived_to_a_different_file_system() {
