@@ -84,11 +84,7 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     let mut preamble = VecDeque::from([header]);
     let prepared = broker.in_doubt_branches().iter().filter(|it| it.state == BranchState::Prepared).count();
     if prepared > 0 || mqtt_subscriptions > 0 {
-        preamble.push_back(Record::Omitted {
-            prepared_branches: prepared as u64,
-            mqtt_subscriptions,
-            retained_messages: 0,
-        });
+        preamble.push_back(Record::Omitted { prepared_branches: prepared as u64, mqtt_subscriptions });
     }
     let exporter = Exporter {
         caller,

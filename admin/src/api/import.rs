@@ -123,10 +123,9 @@ impl Importer {
             Record::Header { version, .. } => {
                 return Err(ApiError::bad_request(format!("unsupported export version {version}")));
             }
-            Record::Omitted { prepared_branches, mqtt_subscriptions, retained_messages } => {
+            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
                 caller.audit.add("omitted_branches", prepared_branches);
                 caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
-                caller.audit.add("omitted_retained_messages", retained_messages);
             }
             Record::Retained { topic, message } => self.add_retained(caller, &topic, *message).await?,
             Record::Queue { name, paused } => {

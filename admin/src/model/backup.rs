@@ -31,9 +31,6 @@ pub enum Record {
         /// The number of persistent MQTT sessions and of MQTT shared subscriptions.
         #[serde(default)]
         mqtt_subscriptions: u64,
-        /// The number of retained messages. Only the exports of older brokers omit them.
-        #[serde(default)]
-        retained_messages: u64,
     },
     /// The message that a topic retains. An import does not publish it, and skips it if the topic already retains one.
     Retained {

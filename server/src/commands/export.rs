@@ -139,12 +139,9 @@ fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents
             .with_context(|| format!("line {number} is not a valid export record"))?
         {
             Record::Message(_) | Record::Retained { .. } | Record::Transfer { .. } => count += 1,
-            Record::Omitted { prepared_branches, mqtt_subscriptions, retained_messages } => {
+            Record::Omitted { prepared_branches, mqtt_subscriptions } => {
                 if prepared_branches > 0 {
                     omissions.push(format!("{prepared_branches} prepared XA branch(es)"));
-                }
-                if retained_messages > 0 {
-                    omissions.push(format!("{retained_messages} retaining topic(s)"));
                 }
                 if mqtt_subscriptions > 0 {
                     omissions.push(format!("{mqtt_subscriptions} MQTT session(s) or shared subscription(s)"));
