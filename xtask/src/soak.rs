@@ -40,6 +40,12 @@ pub(crate) struct Options {
     /// the charts.
     #[arg(long, default_value_t = 60)]
     mixed_minutes: u64,
+    /// Number of servers in the mixed soak. Use 1 for a broker without replication.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    mixed_members: u64,
+    /// Messages per second that the mixed soak must reach on average. Use 0 for a light load.
+    #[arg(long, default_value_t = 2_000)]
+    mixed_rate: u64,
     /// Run only the mixed soak.
     #[arg(long)]
     only_mixed: bool,
@@ -49,22 +55,14 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options {
-        minutes,
-        chaos_minutes,
-        seed,
-        cases,
-        cluster_faults,
-        mixed_minutes,
-        only_mixed,
-        only_chart,
-    } = *options;
+    let Options { minutes, chaos_minutes, seed, cases, cluster_faults, only_mixed, only_chart, .. } =
+        *options;
     if only_chart {
         return dist::test_chart(workspace);
     }
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     if only_mixed {
-        return run_mixed(workspace, mixed_minutes, first_seed);
+        return run_mixed(workspace, options, first_seed);
     }
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
@@ -167,10 +165,11 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                 .run()?;
         }
     }
-    run_mixed(workspace, mixed_minutes, first_seed)
+    run_mixed(workspace, options, first_seed)
 }
 
-fn run_mixed(workspace: &Workspace, minutes: u64, seed: u64) -> Result<()> {
+fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> {
+    let minutes = options.mixed_minutes;
     if minutes == 0 {
         return Ok(());
     }
@@ -190,8 +189,14 @@ fn run_mixed(workspace: &Workspace, minutes: u64, seed: u64) -> Result<()> {
         None => target.join("soak"),
     };
     let test = workspace.cargo_test().args(["--test=protocols", "--", "--ignored", "--nocapture", "soak::"]);
-    let test = test.env(SERVER_VAR, server).env(OUTPUT_VAR, output).env(SEED_VAR, seed.to_string());
-    Ok(test.env("CORRIERE_SOAK_SECONDS", minutes.saturating_mul(60).to_string()).run()?)
+    let numbers = [
+        (SEED_VAR, seed),
+        ("CORRIERE_SOAK_SECONDS", minutes.saturating_mul(60)),
+        ("CORRIERE_SOAK_MEMBERS", options.mixed_members),
+        ("CORRIERE_SOAK_RATE", options.mixed_rate),
+    ];
+    let test = test.env(SERVER_VAR, server).env(OUTPUT_VAR, output);
+    Ok(test.envs(numbers.map(|(name, value)| (name, value.to_string()))).run()?)
 }
 
 /// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any round can be

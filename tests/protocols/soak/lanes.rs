@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use corriere_tests::random::Random;
-use tokio::time::{sleep, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 use super::amqp::Amqp;
 use super::http::{Ajax, Notifier, Rest};
@@ -19,7 +19,12 @@ use super::stomp::Stomp;
 use super::xmpp::Xmpp;
 use super::{Run, STALL_LIMIT};
 
+/// The rate of each lane other than the bulk lanes.
 const MESSAGES_PER_SECOND: u64 = 3;
+const MESSAGES_PER_BULK_BATCH: u32 = 100;
+/// The bulk lanes send this multiple of the run's minimum rate, to make up for the outages.
+const BULK_RATE_FACTOR: f64 = 1.1;
+const LIGHTEST_BULK_RATE: u64 = 100;
 /// A crashing client crashes once in this many messages, on average.
 const MESSAGES_PER_CRASH: u64 = 40;
 /// A slow consumer stops once in this many messages, on average.
@@ -63,6 +68,8 @@ enum Manner {
     Slow,
     /// The producer drops its connection during a send, and the consumer before it has processed a message.
     Crashing,
+    /// The producer sends large batches and never rolls back. These lanes share the rate of the run equally.
+    Bulk,
 }
 
 pub(super) struct Lane {
@@ -101,12 +108,25 @@ pub(super) static LANES: &[Lane] = &[
     lane("ajax", Protocol::Ajax, Protocol::Rest, Route::Queue, Manner::Steady),
     lane("xmpp", Protocol::Xmpp, Protocol::OpenWire, Route::Topic, Manner::Slow),
     lane("wsn", Protocol::Notification, Protocol::OpenWire, Route::Topic, Manner::Steady),
+    lane("orders", Protocol::OpenWire, Protocol::OpenWire, Route::Transacted, Manner::Bulk),
+    lane("invoices", Protocol::OpenWire, Protocol::OpenWire, Route::Transacted, Manner::Bulk),
+    lane("meters", Protocol::Mqtt, Protocol::Mqtt, Route::Topic, Manner::Bulk),
+    lane("sensors", Protocol::Mqtt, Protocol::Mqtt, Route::Topic, Manner::Bulk),
 ];
 
 impl Lane {
     /// Returns the number of messages in a [`Batch`].
     pub(super) fn parts(&self) -> u32 {
-        if self.route == Route::Transacted { 3 } else { 1 }
+        match (self.manner, self.route) {
+            (Manner::Bulk, _) => MESSAGES_PER_BULK_BATCH,
+            (_, Route::Transacted) => 3,
+            _ => 1,
+        }
+    }
+
+    /// Returns the number of messages that an OpenWire consumer acknowledges together.
+    pub(super) fn messages_per_acknowledgement(&self) -> u32 {
+        if self.manner == Manner::Bulk { MESSAGES_PER_BULK_BATCH } else { 1 }
     }
 
     /// Returns whether a successful acknowledgement rules out another delivery. Only the OpenWire consumers wait
@@ -196,18 +216,31 @@ pub(super) async fn run_client(run: Arc<Run>, index: usize, role: Role, mut rand
     }
 }
 
+/// Returns the time between two batches of a bulk lane.
+fn bulk_period(run: &Run) -> Duration {
+    let lanes = LANES.iter().filter(|lane| lane.manner == Manner::Bulk).count();
+    let rate = run.minimum_rate.max(LIGHTEST_BULK_RATE) as f64 * BULK_RATE_FACTOR / lanes as f64;
+    Duration::from_secs_f64(f64::from(MESSAGES_PER_BULK_BATCH) / rate)
+}
+
 /// Uses one connection until the client crashes or fails.
 async fn produce(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random: &mut Random) -> Result<()> {
     let mut sender =
         timeout(STALL_LIMIT, Box::pin(lane.sender(&run.endpoints))).await.context("connect")??;
     // A saga takes several messages and database transactions.
     let cost = if lane.route == Route::Saga { 6 } else { u64::from(lane.parts()) };
+    let may_roll_back = lane.route == Route::Transacted && lane.manner != Manner::Bulk;
+    let mut bulk_pace = interval(bulk_period(run));
     loop {
-        sleep(Duration::from_millis(random.below(2_000 * cost / MESSAGES_PER_SECOND))).await;
+        if lane.manner == Manner::Bulk {
+            bulk_pace.tick().await;
+        } else {
+            sleep(Duration::from_millis(random.below(2_000 * cost / MESSAGES_PER_SECOND))).await;
+        }
         if !ledger.lock().unwrap().has_subscribed {
             continue;
         }
-        let batch = ledger.lock().unwrap().begin(lane.route == Route::Transacted && random.one_in(5));
+        let batch = ledger.lock().unwrap().begin(may_roll_back && random.one_in(5));
         if lane.manner == Manner::Crashing && random.one_in(MESSAGES_PER_CRASH) {
             _ = timeout(Duration::from_millis(random.below(3)), sender.send(&batch)).await;
             return Ok(());

@@ -14,7 +14,7 @@ fn text(lane: &str, number: u64, part: u32) -> String {
     format!("{START}{lane}_{number}_{part}_{filler}{END}")
 }
 
-/// One send, or one transaction.
+/// One transaction, or the sends whose confirmations a producer awaits together.
 pub(super) struct Batch {
     pub(super) number: u64,
     pub(super) texts: Vec<String>,
@@ -23,19 +23,19 @@ pub(super) struct Batch {
 
 struct Entry {
     sent: Instant,
-    is_confirmed: bool,
+    /// Whether the whole batch must arrive: it is confirmed, or it is a transaction of which a part has arrived.
+    is_due: bool,
     rolls_back: bool,
     is_reported: bool,
     /// One bit for each message of the batch.
-    processed: u32,
-    acknowledged: u32,
+    processed: u128,
+    acknowledged: u128,
 }
 
 impl Entry {
-    /// Returns the number of messages that must still arrive. An unconfirmed transaction arrives whole or not at all.
+    /// Returns the number of messages that must still arrive.
     fn missing(&self, parts: u32) -> u32 {
-        let is_due = !self.rolls_back && (self.is_confirmed || self.processed != 0);
-        if is_due && !self.is_reported { parts - self.processed.count_ones() } else { 0 }
+        if self.is_due && !self.is_reported { parts - self.processed.count_ones() } else { 0 }
     }
 }
 
@@ -52,6 +52,7 @@ pub(super) struct Ledger {
     lane: &'static str,
     /// The number of messages in a batch.
     parts: u32,
+    is_transacted: bool,
     entries: BTreeMap<u64, Entry>,
     next_number: u64,
     first_since_restart: u64,
@@ -62,10 +63,11 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new(lane: &'static str, parts: u32) -> Self {
+    pub(super) fn new(lane: &'static str, parts: u32, is_transacted: bool) -> Self {
         Self {
             lane,
             parts,
+            is_transacted,
             entries: BTreeMap::new(),
             next_number: 0,
             first_since_restart: 0,
@@ -79,14 +81,8 @@ impl Ledger {
     pub(super) fn begin(&mut self, rolls_back: bool) -> Batch {
         let (number, sent) = (self.next_number, Instant::now());
         self.next_number += 1;
-        let entry = Entry {
-            sent,
-            is_confirmed: false,
-            rolls_back,
-            is_reported: false,
-            processed: 0,
-            acknowledged: 0,
-        };
+        let entry =
+            Entry { sent, is_due: false, rolls_back, is_reported: false, processed: 0, acknowledged: 0 };
         self.entries.insert(number, entry);
         Batch {
             number,
@@ -99,7 +95,7 @@ impl Ledger {
         if !batch.rolls_back
             && let Some(entry) = self.entries.get_mut(&batch.number)
         {
-            entry.is_confirmed = true;
+            entry.is_due = true;
             self.counts.confirmed += u64::from(self.parts);
         }
     }
@@ -116,7 +112,7 @@ impl Ledger {
                 violations.push(format!("received message {number}, which was not sent recently"));
                 continue;
             };
-            let bit = 1_u32 << part;
+            let bit = 1_u128 << part;
             if entry.rolls_back {
                 violations.push(format!("received message {number}, which was rolled back"));
             } else if entry.acknowledged & bit != 0 {
@@ -125,6 +121,7 @@ impl Ledger {
                 self.counts.repeated += 1;
             } else {
                 entry.processed |= bit;
+                entry.is_due |= self.is_transacted;
                 self.counts.processed += 1;
                 self.highest_processed = self.highest_processed.max(Some(number));
             }
@@ -138,7 +135,7 @@ impl Ledger {
             if let Some((number, part)) = self.identify(candidate)
                 && let Some(entry) = self.entries.get_mut(&number)
             {
-                entry.acknowledged |= 1_u32 << part;
+                entry.acknowledged |= 1_u128 << part;
             }
         }
     }
@@ -191,7 +188,7 @@ impl Ledger {
 
 #[test]
 fn ledger_reports_each_kind_of_violation_and_forgets_old_sends() {
-    let mut ledger = Ledger::new("lane", 2);
+    let mut ledger = Ledger::new("lane", 2, true);
     let [whole, lost, partial, _unconfirmed, rolled_back] =
         [false, false, false, false, true].map(|rolls_back| ledger.begin(rolls_back));
     ledger.confirm(&whole);

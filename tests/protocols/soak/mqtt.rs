@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use corriere_net::Stream;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::lanes::{Receiver, Sender};
 use super::ledger::Batch;
@@ -26,8 +26,10 @@ fn string(text: &str) -> Vec<u8> {
 }
 
 pub(super) struct Mqtt {
-    stream: Stream,
+    stream: BufReader<Stream>,
     lane: &'static str,
+    /// The packets to send before the client next waits for input.
+    output: Vec<u8>,
     /// The `PUBLISH` packets that arrived while the client was waiting for another packet.
     early: VecDeque<Vec<u8>>,
     packet_id: Vec<u8>,
@@ -40,39 +42,43 @@ impl Mqtt {
 
     pub(super) async fn subscriber(endpoints: &Endpoints, lane: &'static str) -> Result<Self> {
         let mut client = Self::connect(endpoints, lane, "subscriber", 0).await?;
-        client.write(SUBSCRIBE, &[vec![0, 1], string(lane), vec![1]].concat()).await?;
+        client.write(SUBSCRIBE, &[vec![0, 1], string(lane), vec![1]].concat());
         let granted = client.read(SUBACK).await?;
         ensure!(granted == [0, 1, 1], "the subscription was refused: {granted:?}");
         Ok(client)
     }
 
-    async fn connect(endpoints: &Endpoints, lane: &'static str, id: &str, flags: u8) -> Result<Self> {
-        let stream = endpoints.connect(endpoints.mqtt).await?;
-        let mut client = Self { stream, lane, early: VecDeque::new(), packet_id: Vec::new() };
+    async fn connect(endpoints: &Endpoints, lane: &'static str, role: &str, flags: u8) -> Result<Self> {
+        let stream = BufReader::new(endpoints.connect(endpoints.mqtt).await?);
+        let id = format!("{lane}-{role}");
+        let mut client =
+            Self { stream, lane, output: Vec::new(), early: VecDeque::new(), packet_id: Vec::new() };
         let options = vec![4, USER_AND_PASSWORD | flags, 0, 0];
         client
-            .write(CONNECT, &[string("MQTT"), options, string(id), string(lane), string(PASSWORD)].concat())
-            .await?;
+            .write(CONNECT, &[string("MQTT"), options, string(&id), string(lane), string(PASSWORD)].concat());
         let response = client.read(CONNACK).await?;
         ensure!(response.get(1) == Some(&0), "the connection was refused: {response:?}");
         Ok(client)
     }
 
-    async fn write(&mut self, first_byte: u8, body: &[u8]) -> Result<()> {
-        let (mut packet, mut length) = (vec![first_byte], body.len());
+    fn write(&mut self, first_byte: u8, body: &[u8]) {
+        self.output.push(first_byte);
+        let mut length = body.len();
         while length >= 0x80 {
-            packet.push(length as u8 | 0x80);
+            self.output.push(length as u8 | 0x80);
             length >>= 7;
         }
-        packet.push(length as u8);
-        packet.extend_from_slice(body);
-        self.stream.write_all(&packet).await?;
-        Ok(self.stream.flush().await?)
+        self.output.push(length as u8);
+        self.output.extend_from_slice(body);
     }
 
     /// Returns the body of the next packet of the given kind.
     async fn read(&mut self, kind: u8) -> Result<Vec<u8>> {
         loop {
+            if self.stream.buffer().is_empty() {
+                self.stream.write_all(&std::mem::take(&mut self.output)).await?;
+                self.stream.flush().await?;
+            }
             let found = self.stream.read_u8().await? & 0xf0;
             let mut length = 0_usize;
             for shift in [0, 7, 14, 21] {
@@ -96,11 +102,15 @@ impl Mqtt {
 #[async_trait]
 impl Sender for Mqtt {
     async fn send(&mut self, batch: &Batch) -> Result<()> {
-        let id = ((batch.number % 60_000 + 1) as u16).to_be_bytes();
-        let body = [string(self.lane), id.to_vec(), batch.texts[0].clone().into_bytes()].concat();
-        self.write(PUBLISH | AT_LEAST_ONCE, &body).await?;
-        let confirmed = self.read(PUBACK).await?;
-        ensure!(confirmed == id, "expected a PUBACK for {id:?}, got {confirmed:?}");
+        let ids = (1..=batch.texts.len() as u16).map(u16::to_be_bytes);
+        for (id, text) in ids.clone().zip(&batch.texts) {
+            let body = [string(self.lane).as_slice(), &id, text.as_bytes()].concat();
+            self.write(PUBLISH | AT_LEAST_ONCE, &body);
+        }
+        for id in ids {
+            let confirmed = self.read(PUBACK).await?;
+            ensure!(confirmed == id, "expected a PUBACK for {id:?}, got {confirmed:?}");
+        }
         Ok(())
     }
 }
@@ -122,6 +132,7 @@ impl Receiver for Mqtt {
 
     async fn acknowledge(&mut self) -> Result<()> {
         let id = std::mem::take(&mut self.packet_id);
-        self.write(PUBACK, &id).await
+        self.write(PUBACK, &id);
+        Ok(())
     }
 }

@@ -9,7 +9,6 @@ use corriere_core::{
     Session,
 };
 use corriere_tests::client_helpers::queue;
-use serde_json::json;
 
 use super::lanes::{Lane, Receiver, Route, Sender};
 use super::ledger::Batch;
@@ -63,7 +62,7 @@ impl Sender for OpenWireSender {
             options.delivery_delay = Some(Duration::from_millis(100 + batch.number % 30 * 100));
         }
         for text in &batch.texts {
-            let mut message = Message::text(json!({ "number": batch.number, "text": text }).to_string());
+            let mut message = Message::text(format!(r#"{{"number":{},"text":"{text}"}}"#, batch.number));
             message.set_property("lane", self.lane.name)?;
             self.session.send(&to, &message, &options).await?;
         }
@@ -80,6 +79,7 @@ pub(super) struct OpenWireReceiver {
     _connection: Connection,
     session: Session,
     consumer: Consumer,
+    messages_per_acknowledgement: u32,
     delivery: Option<Delivery>,
 }
 
@@ -96,16 +96,20 @@ impl OpenWireReceiver {
             Route::Selected => session.create_consumer_with_selector(&from, &selector).await?,
             _ => session.create_consumer(&from).await?,
         };
-        Ok(Self { _connection: connection, session, consumer, delivery: None })
+        let messages_per_acknowledgement = lane.messages_per_acknowledgement();
+        Ok(Self { _connection: connection, session, consumer, messages_per_acknowledgement, delivery: None })
     }
 }
 
 #[async_trait]
 impl Receiver for OpenWireReceiver {
     async fn receive(&mut self) -> Result<String> {
-        let delivery = self.consumer.receive().await?.context("the consumer was closed")?;
-        let text = delivery.message().as_text()?.unwrap_or_default().to_owned();
-        self.delivery = Some(delivery);
+        let mut text = String::new();
+        for _ in 0..self.messages_per_acknowledgement {
+            let delivery = self.consumer.receive().await?.context("the consumer was closed")?;
+            text.push_str(delivery.message().as_text()?.unwrap_or_default());
+            self.delivery = Some(delivery);
+        }
         Ok(text)
     }
 

@@ -1,4 +1,4 @@
-//! Measures the broker once a second, checks that its resources do not grow, and draws the charts.
+//! Measures each member once a second, checks that its resources do not grow, and draws the charts.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,11 +14,11 @@ use super::Run;
 use super::ledger::Ledger;
 use super::server::Server;
 
-/// The name and the title of each series. The first [`RESOURCES`] must not grow.
+/// The name and the title of each series. The first [`RESOURCES`] have a value for each member, and must not grow.
 const SERIES: [(&str, &str); 5] = [
-    ("memory", "Memory of the broker without its program code, in MiB"),
-    ("descriptors", "Open file descriptors of the broker"),
-    ("disk", "Size of the data directory, in MiB"),
+    ("memory", "Memory of each member without its program code, in MiB"),
+    ("descriptors", "Open file descriptors of each member"),
+    ("disk", "Size of each data directory, in MiB"),
     ("backlog", "Confirmed messages that have not arrived yet"),
     ("processed", "Messages processed since the start"),
 ];
@@ -26,24 +26,30 @@ const RESOURCES: usize = 3;
 const MAXIMUM_GROWTH_PERCENT: f64 = 10.0;
 /// In a shorter run, the broker is still warming up during the final third.
 const MINIMUM_LENGTH_FOR_GROWTH: Duration = Duration::from_secs(30 * 60);
+const COLORS: [RGBColor; 3] = [RGBColor(37, 99, 235), RGBColor(217, 119, 6), RGBColor(5, 150, 105)];
 const FONT: (&str, u32) = ("sans-serif", 16);
 
 struct Sample {
     minute: f64,
-    values: [f64; SERIES.len()],
+    values: [Vec<f64>; SERIES.len()],
 }
 
 pub(super) struct Samples {
     file: File,
+    members: usize,
     samples: Vec<Sample>,
     kill_minutes: Vec<f64>,
 }
 
 impl Samples {
-    pub(super) fn create(output: &Path) -> Self {
+    pub(super) fn create(output: &Path, members: usize) -> Self {
         let mut file = File::create(output.join("samples.csv")).unwrap();
-        writeln!(file, "minute,{},kills", SERIES.map(|(name, _)| name).join(",")).unwrap();
-        Self { file, samples: Vec::new(), kill_minutes: Vec::new() }
+        let mut columns = Vec::new();
+        for (name, _) in &SERIES[..RESOURCES] {
+            columns.extend((0..members).map(|member| format!("{name}{member}")));
+        }
+        writeln!(file, "minute,{},backlog,processed,kills", columns.join(",")).unwrap();
+        Self { file, members, samples: Vec::new(), kill_minutes: Vec::new() }
     }
 
     pub(super) fn note_kill(&mut self, elapsed: Duration) {
@@ -51,22 +57,29 @@ impl Samples {
     }
 
     pub(super) fn take(&mut self, elapsed: Duration, run: &Run, server: &Server) {
-        // If the broker has just exited, the supervisor reports that.
-        let Some((memory, descriptors)) = measure_process(server.id()) else { return };
-        let disk = size_in_bytes(&server.scratch_directory().join("data")) as f64 / (1024.0 * 1024.0);
+        let (mut memory, mut descriptors, mut disk) = (Vec::new(), Vec::new(), Vec::new());
+        for member in &server.members {
+            // If the member has just exited, the supervisor reports that.
+            let Some((mebibytes, open_files)) = measure_process(member.id()) else { return };
+            memory.push(mebibytes);
+            descriptors.push(open_files);
+            disk.push(size_in_bytes(&member.data_directory()) as f64 / (1024.0 * 1024.0));
+        }
         let (backlog, processed) = (run.sum(Ledger::missing), run.sum(|ledger| ledger.counts.processed));
-        let (minute, values) =
-            (elapsed.as_secs_f64() / 60.0, [memory, descriptors, disk, backlog as f64, processed as f64]);
-        let columns = values.map(|value| format!("{value:.2}")).join(",");
+        let minute = elapsed.as_secs_f64() / 60.0;
+        let values = [memory, descriptors, disk, vec![backlog as f64], vec![processed as f64]];
+        let columns =
+            values.iter().flatten().map(|value| format!("{value:.2}")).collect::<Vec<_>>().join(",");
         writeln!(self.file, "{minute:.3},{columns},{}", self.kill_minutes.len()).unwrap();
         self.samples.push(Sample { minute, values });
     }
 
     pub(super) fn describe_latest(&self) -> String {
         let Some(sample) = self.samples.last() else { return "no samples".to_owned() };
-        let [memory, descriptors, disk, backlog, processed] = sample.values;
+        let [memory, descriptors, disk, backlog, processed] = &sample.values;
         format!(
-            "processed {processed}, backlog {backlog}, memory {memory:.1} MiB, descriptors {descriptors}, disk {disk:.1} MiB"
+            "processed {}, backlog {}, memory {memory:.1?} MiB, descriptors {descriptors:.0?}, disk {disk:.0?} MiB",
+            processed[0], backlog[0]
         )
     }
 
@@ -75,16 +88,23 @@ impl Samples {
         if run.length < MINIMUM_LENGTH_FOR_GROWTH {
             return;
         }
+        for member in 0..self.members {
+            self.check_growth_of(member, run);
+        }
+    }
+
+    fn check_growth_of(&self, member: usize, run: &Run) {
         let twelfth = run.length.as_secs_f64() / 60.0 / 12.0;
         for (index, (name, _)) in SERIES.iter().enumerate().take(RESOURCES) {
             let [before, after] = [8.0, 11.0].map(|start: f64| {
                 let window = start * twelfth..(start + 1.0) * twelfth;
                 let samples = self.samples.iter().filter(|sample| window.contains(&sample.minute));
-                trimmed_mean(samples.map(|sample| sample.values[index]).collect())
+                trimmed_mean(samples.map(|sample| sample.values[index][member]).collect())
             });
             let percent = (after / before - 1.0) * 100.0;
-            let text =
-                format!("{name} went from {before:.1} to {after:.1} in the final third ({percent:+.1} %)");
+            let text = format!(
+                "member {member}: {name} went from {before:.1} to {after:.1} in the final third ({percent:+.1} %)"
+            );
             if percent < MAXIMUM_GROWTH_PERCENT {
                 run.log(&text);
             } else {
@@ -97,9 +117,8 @@ impl Samples {
     pub(super) fn draw(&self, output: &Path) -> Result<()> {
         let end = self.samples.last().map_or(1.0, |sample| sample.minute);
         for (index, (name, title)) in SERIES.into_iter().enumerate() {
-            let points: Vec<(f64, f64)> =
-                self.samples.iter().map(|sample| (sample.minute, sample.values[index])).collect();
-            let top = points.iter().map(|point| point.1).fold(1.0, f64::max) * 1.1;
+            let values = self.samples.iter().flat_map(|sample| &sample.values[index]);
+            let top = values.copied().fold(1.0, f64::max) * 1.1;
             let path = output.join(format!("{name}.svg"));
             let canvas = SVGBackend::new(&path, (820, 300)).into_drawing_area();
             canvas.fill(&WHITE)?;
@@ -122,7 +141,11 @@ impl Samples {
                     BLACK.mix(0.4).stroke_width(1),
                 ))?;
             }
-            plot.draw_series(LineSeries::new(points, RGBColor(37, 99, 235).stroke_width(1)))?;
+            let lines = if index < RESOURCES { self.members } else { 1 };
+            for (line, color) in COLORS.iter().cycle().take(lines).enumerate() {
+                let points = self.samples.iter().map(|sample| (sample.minute, sample.values[index][line]));
+                plot.draw_series(LineSeries::new(points, color.stroke_width(1)))?;
+            }
             canvas.present()?;
         }
         Ok(())
