@@ -36,5 +36,5 @@ async fn rhea_sends_and_receives_over_websocket() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium, Node.js and playwright-core"]
 async fn browser_chats_over_the_ajax_protocol() {
-    run("interop/node/chat-page.js", "http", "?ajax=true&allowedOrigins=*", "job", 1).await;
+    run("interop/node/chat-page.js", "http", "?ajax=true&allowedOrigins=*", "job", 2).await;
 }

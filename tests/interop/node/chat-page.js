@@ -10,11 +10,23 @@ const { chromium } = require("playwright-core");
 
 const broker = process.argv[2];
 
+let hasCutResponse = false;
+
+// Breaks off the first large response after its headers.
+function relay(answer, response) {
+  // Its cookie would have expired before a slow page polls again.
+  if (answer.headers.etag) delete answer.headers["set-cookie"];
+  response.writeHead(answer.statusCode, answer.headers);
+  if (hasCutResponse || !answer.headers.etag) return answer.pipe(response);
+  hasCutResponse = true;
+  answer.once("data", (data) => response.write(data.subarray(0, 100), () => response.socket.end()));
+}
+
 // Serves the example, and forwards `/amq` so that the broker can also share the page's origin.
 function serve(incoming, response) {
   if (incoming.url.startsWith("/amq?")) {
     const { method, headers } = incoming;
-    const forward = (answer) => answer.pipe(response.writeHead(answer.statusCode, answer.headers));
+    const forward = (answer) => relay(answer, response);
     incoming.pipe(request(`http://${broker}${incoming.url}`, { method, headers }, forward).on("error", console.error));
     return;
   }
@@ -31,6 +43,17 @@ async function pollWithCookies() {
   // This poll returns the receipt.
   await call("timeout=1");
   return xml.querySelector("response[id=id]").firstChild.nodeName;
+}
+
+async function pollForLargeMessage() {
+  const poll = async (timeout) => (await fetch(`/amq?timeout=${timeout}&r=${Math.random()}&clientId=tab`)).text();
+  const body = new URLSearchParams({ destination: "queue://jobs", type: "send", message: "x".repeat(2048) });
+  await fetch("/amq?clientId=tab", { method: "POST", body });
+  const first = await poll(25000).catch(() => "cut");
+  const second = await poll(25000);
+  // The browser adds the tag of the cached response, which is the receipt.
+  await poll(1);
+  return [first, second.includes(body.get("message"))];
 }
 
 async function main() {
@@ -56,6 +79,7 @@ async function main() {
       }
     }
     console.log(await tabs[0].evaluate(pollWithCookies));
+    assert.deepEqual(await tabs[0].evaluate(pollForLargeMessage), ["cut", true]);
   } finally {
     await browser.close();
   }

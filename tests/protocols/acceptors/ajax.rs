@@ -107,6 +107,28 @@ async fn messages_stay_in_their_queue_until_a_poll_returns_their_receipt() {
 }
 
 #[tokio::test]
+async fn browser_confirms_a_large_response_with_the_tag_in_its_cache() {
+    let server = Server::start("http", "ajax=true").await;
+    let (url, text) = (server.url(), "x".repeat(2048));
+    let browser_poll = async |cached_tag: &str, query: &str| {
+        let redirect = poll(url, &["user-agent: Gecko", "sec-fetch-site: same-origin"], query).await;
+        assert_eq!(redirect.expect("307", "").header("location"), "?redirected=true");
+        let condition = format!("if-none-match: {cached_tag}");
+        Peer::open(url).await.http("GET /amq?redirected=true", &[SESSION, &condition], "").await
+    };
+    post(url, &[], &format!("{LISTEN}&d1=queue://q&m1={text}&t1=send")).await.expect("200", "");
+    let earlier_tag = "W/\"earlier\"";
+    let cut = browser_poll(earlier_tag, "timeout=25000").await.expect("200", &text);
+    assert_eq!(cut.header("cache-control"), "private, no-cache, must-revalidate");
+    assert_eq!(browser_poll(earlier_tag, "timeout=0").await.header("cache-control"), "no-store");
+
+    server.clock.advance(Duration::from_secs(10));
+    let complete = browser_poll(earlier_tag, "timeout=25000").await.expect("200", &text);
+    browser_poll(complete.header("etag"), "timeout=0").await.expect("200", "");
+    wait_until("the acknowledgement", || server.stats("q").acknowledged == 1).await;
+}
+
+#[tokio::test]
 async fn response_holds_at_most_100_messages_and_a_parameter_can_confirm_it() {
     let server = Server::start("http", "ajax=true").await;
     let sends: String = (1..=101).map(|n| format!("&d{n}=queue://q&m{n}={n}&t{n}=send")).collect();
@@ -164,7 +186,7 @@ async fn invalid_and_cross_site_requests_have_no_effect() {
     post(url, &["origin: https://evil.example"], send).await.expect("403", "not allowed");
     poll(url, &["sec-fetch-site: cross-site"], "").await.expect("403", "");
     poll(url, &["user-agent: Gecko"], "").await.expect("403", "");
-    poll(url, &["user-agent: Gecko", "x-requested-with: XMLHttpRequest"], "timeout=0")
+    poll(url, &["user-agent: Gecko", "x-requested-with: XMLHttpRequest"], "timeout=0&receipt=none")
         .await
         .expect("200", "");
     post(url, &[], LISTEN).await.expect("503", "maximumConsumers");

@@ -14,13 +14,10 @@ use crate::error::{Error, Result};
 /// The path of the API description. Any page may link to it, because reading it has no effect.
 pub(crate) const OPENAPI_PATH: &str = "/api/openapi.json";
 
-/// The security headers added to every response. Message bodies are untrusted, so a web browser must neither
-/// execute nor cache them.
-const SECURITY_HEADERS: [(&str, &str); 3] = [
-    ("cache-control", "no-store"),
-    ("content-security-policy", "default-src 'none'; sandbox"),
-    ("x-content-type-options", "nosniff"),
-];
+/// The security headers added to every response. Message bodies are untrusted, so a web browser must not
+/// execute them.
+const SECURITY_HEADERS: [(&str, &str); 2] =
+    [("content-security-policy", "default-src 'none'; sandbox"), ("x-content-type-options", "nosniff")];
 
 const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, POST, DELETE"),
@@ -51,6 +48,7 @@ pub(crate) async fn guard(
         response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
     }
+    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     Ok((SECURITY_HEADERS, response).into_response())
 }
 
@@ -59,8 +57,12 @@ fn may_be_cross_site(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
     }
-    // Over plain HTTP, browsers send `Sec-Fetch-Site` only to `localhost`. Every browser's user agent contains
-    // "Gecko". Testing for "Mozilla" would also reject PowerShell.
+    // Over plain HTTP, browsers send `Sec-Fetch-Site` only to `localhost`.
+    is_browser(headers)
+}
+
+pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
+    // Every browser's user agent contains "Gecko". Testing for "Mozilla" would also match PowerShell.
     headers
         .get(header::USER_AGENT)
         .is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))

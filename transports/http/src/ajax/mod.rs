@@ -3,6 +3,10 @@
 //! The protocol has no acknowledgements, so each response with messages sets a cookie with a receipt.
 //! The next poll acknowledges those messages if it returns the receipt, and releases them otherwise. A client that
 //! cannot use cookies passes the parameters `session` and `receipt` instead.
+//!
+//! A cookie proves only that the headers have arrived. A large response therefore also has the receipt as its `ETag`.
+//! A browser caches a response only if it is complete, and returns the tag in its next request for the same URL.
+//! `amq.js` makes the URL of each poll unique, so the broker redirects it to one that stays the same.
 
 mod format;
 mod session;
@@ -27,7 +31,7 @@ use crate::caller::{Caller, Context};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
 use crate::registry::random_id;
-use crate::{body, message};
+use crate::{body, browser, message};
 
 /// The default and the maximum time for which a poll waits, as in ActiveMQ.
 const MAX_WAIT: Duration = Duration::from_secs(25);
@@ -44,7 +48,8 @@ const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict";
 /// The size up to which a response travels in one packet with its headers, so that its cookie proves its arrival.
 const SINGLE_PACKET_BYTES: usize = 1024;
 /// A browser also stores the cookie of a larger response that breaks off after its headers. `amq.js` then waits five
-/// seconds before it polls again, by which time the cookie must have expired.
+/// seconds before it polls again, by which time the cookie must have expired. This cookie serves the clients
+/// that have no cache.
 const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes(clock: Clock) -> MethodRouter<Arc<Context>> {
@@ -61,9 +66,10 @@ async fn poll(
     let (id, client_id) = take_session(&mut parameters, &headers)?;
     let wait = parameters.take_duration("timeout")?.unwrap_or(MAX_WAIT).min(MAX_WAIT);
     let receipt = parameters.take("receipt");
+    let is_redirected = parameters.take_flag("redirected")?;
     // The script adds the date and a random number to bypass caches.
     parameters.take("d");
-    parameters.take("r");
+    let has_unique_url = parameters.take("r").is_some();
     parameters.finish()?;
 
     let (registry, mut meter) = (&caller.context.registry, caller.output_meter());
@@ -73,19 +79,48 @@ async fn poll(
         return Ok(respond(None, " listeners='0'", "", meter));
     };
     let session = sessions.open((caller.user.clone(), id, client_id), registry)?;
-    let receipt = receipt.as_deref().or_else(|| cookie(&headers, &session.receipt_cookie));
+    if has_unique_url && receipt.is_none() && browser::is_browser(&headers) {
+        *session.redirected_wait.lock() = wait;
+        return Ok(redirect_to_constant_url(query.as_deref().unwrap_or_default()));
+    }
+    let wait = if is_redirected { *session.redirected_wait.lock() } else { wait };
+    let returned = match receipt.as_deref() {
+        Some(receipt) => vec![receipt],
+        None => cookie(&headers, &session.receipt_cookie).into_iter().chain(cached_tag(&headers)).collect(),
+    };
     let (elements, receipt) = tokio::select! {
-        polled = Box::pin(session.poll(receipt, wait, &mut meter)) => polled?,
+        polled = Box::pin(session.poll(&returned, wait, &mut meter)) => polled?,
         reason = caller.user.lapsed() => return Err(Error::new(StatusCode::UNAUTHORIZED, reason)),
     };
+    let is_large = elements.len() > SINGLE_PACKET_BYTES;
     let mut new_cookie = None;
     if !elements.is_empty() {
-        let lifetime =
-            if elements.len() <= SINGLE_PACKET_BYTES { IDLE_TIMEOUT } else { SHORT_RECEIPT_LIFETIME };
+        let lifetime = if is_large { SHORT_RECEIPT_LIFETIME } else { IDLE_TIMEOUT };
         new_cookie = Some(format!("{}={receipt}; Max-Age={}", session.receipt_cookie, lifetime.as_secs()));
     }
     let attributes = format!(" receipt='{receipt}' listeners='{}'", session.listener_count());
-    Ok(respond(new_cookie, &attributes, &elements, meter))
+    let response = respond(new_cookie, &attributes, &elements, meter);
+    if is_large && is_redirected {
+        // With a strong tag, a browser would also keep an incomplete response, in order to resume it.
+        let tag = [(header::ETAG, format!("W/\"{receipt}\""))];
+        return Ok(
+            (tag, [(header::CACHE_CONTROL, "private, no-cache, must-revalidate")], response).into_response()
+        );
+    }
+    Ok(response)
+}
+
+/// Removes the parameters that differ between a page's polls. The location has no path, which a proxy may have changed.
+fn redirect_to_constant_url(query: &str) -> Response {
+    let varies = |pair: &str| matches!(pair.split('=').next(), Some("d" | "r" | "timeout"));
+    let mut pairs: Vec<&str> = query.split('&').filter(|pair| !varies(pair)).collect();
+    pairs.push("redirected=true");
+    (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, format!("?{}", pairs.join("&")))]).into_response()
+}
+
+/// Returns the `ETag` of the response in the browser's cache, without its quotes.
+fn cached_tag(headers: &HeaderMap) -> Option<&str> {
+    headers.get(header::IF_NONE_MATCH)?.to_str().ok()?.split('"').nth(1)
 }
 
 /// Executes the commands of a form in order, and stops at the first that fails.

@@ -59,6 +59,7 @@ impl Sessions {
         }
         let session = Arc::new(Session {
             receipt_cookie: format!("amq-{}", random_id()),
+            redirected_wait: Mutex::default(),
             listeners: Mutex::default(),
             latest_poll: watch::Sender::new(0),
             batch: tokio::sync::Mutex::default(),
@@ -93,6 +94,8 @@ impl Sessions {
 pub(super) struct Session {
     /// The name of the cookie that returns the receipt. A browser's tabs share their cookies.
     pub(super) receipt_cookie: String,
+    /// The `timeout` of the latest redirected poll, which its new URL lacks.
+    pub(super) redirected_wait: Mutex<Duration>,
     listeners: Mutex<VecDeque<Listener>>,
     /// The number of the latest poll. The channel also wakes that poll when the listeners change.
     latest_poll: watch::Sender<u64>,
@@ -155,11 +158,11 @@ impl Session {
         self.latest_poll.send_modify(|_| {});
     }
 
-    /// Settles the previous poll's messages according to `receipt`, and waits up to `wait` for more. Returns their
+    /// Settles the previous poll's messages according to `receipts`, and waits up to `wait` for more. Returns their
     /// `response` elements and their receipt. If this call fails or is cancelled, the next poll releases them.
     pub(super) async fn poll(
         &self,
-        receipt: Option<&str>,
+        receipts: &[&str],
         wait: Duration,
         meter: &mut Meter,
     ) -> Result<(String, String)> {
@@ -169,7 +172,8 @@ impl Session {
             number = *latest;
         });
         let mut batch = self.batch.lock().await;
-        let has_arrived = receipt == Some(batch.receipt.as_str());
+        // A proxy that compresses a response may append to its tag.
+        let has_arrived = receipts.iter().any(|receipt| receipt.starts_with(&batch.receipt));
         let previous = std::mem::replace(&mut *batch, Batch { receipt: random_id(), deliveries: Vec::new() });
         settle(previous, has_arrived).await?;
 
@@ -270,7 +274,7 @@ async fn settle(batch: Batch, has_arrived: bool) -> Result {
         } else {
             consumer.release(
                 *number,
-                "the Ajax client did not confirm the response; with a long `pollDelay`, pass `receipt`",
+                "the Ajax client did not confirm the response; a slow one without a cache must pass `receipt`",
             )
         });
     }
