@@ -99,15 +99,16 @@ async fn rollback_keeps_the_order_and_flags_only_the_received_message_on_every_p
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton, python3-stomp and python3-paho-mqtt"]
 async fn delayed_dead_lettered_and_routed_messages_can_be_forwarded_between_any_two_protocols() {
-    let config = "listen = ['auto://127.0.0.1:0']
+    let config =
+        "listen = ['auto://127.0.0.1:0', 'http://127.0.0.1:0?ajax=true&wsn=true', 'xmpp://127.0.0.1:0']
         users = { ann.password = 'secret', bob.password = 'secret' }
         forwards.routed = { topic = 'routed.>', to = ['topic://to.{name}'] }
         forwards.failing = { topic = 'failing.>', to = ['queue://{name}'] }";
     let app = admin_application(config).start().await.unwrap();
-    let address = address(&app, "auto");
-    let client = java::command("ForwardingClient", &[&address]);
+    let addresses = ["auto", "http", "xmpp"].map(|scheme| address(&app, scheme));
+    let client = java::command("ForwardingClient", &[&addresses[0]]);
     let mut script = Command::new("/usr/bin/python3");
-    script.arg("interop/python/forwarding.py").arg(&address);
+    script.arg("interop/python/forwarding.py").args(&addresses);
     output_of(script.arg(client.get_program()).args(client.get_args()));
     app.stop().await;
 }

@@ -1,19 +1,24 @@
 """Forwards messages unchanged between every pair of protocols, after each way in which the broker changes them.
 
-Usage: forwarding.py HOST:PORT JAVA_COMMAND...
+Usage: forwarding.py HOST:PORT HTTP_HOST:PORT XMPP_HOST:PORT JAVA_COMMAND...
 
 Ann sends with one protocol. Bob receives with another, and sends on exactly what he got. Ann receives that.
 Each client's `receive` returns the text and the properties, and keeps the message for `forward`.
+The texts are XML elements, because WS-Notification can send nothing else.
 """
 
 import http.client
 import itertools
 import json
 import queue
+import socket
 import subprocess
 import sys
+import time
 import urllib.parse
 from base64 import b64encode
+from xml.etree import ElementTree
+from xml.sax.saxutils import escape
 
 import paho.mqtt.client as mqtt
 import proton.utils
@@ -21,7 +26,7 @@ import stomp
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-ADDRESS, *JAVA = sys.argv[1:]
+ADDRESS, HTTP_ADDRESS, XMPP_ADDRESS, *JAVA = sys.argv[1:]
 HOST, PORT = ADDRESS.split(":")
 TIMEOUT = 120
 SCHEDULE = {"AMQ_SCHEDULED_DELAY": "1", "AMQ_SCHEDULED_PERIOD": "1", "AMQ_SCHEDULED_REPEAT": "2"}
@@ -137,17 +142,25 @@ class Mqtt:
         self.call(self.client.publish, to, payload=self.message.payload, properties=self.message.properties)
 
 
-class Rest:
+class Http:
     def __init__(self, user):
         self.headers = {"Authorization": "Basic " + b64encode(f"{user}:secret".encode()).decode()}
 
-    def call(self, method, query, body=None):
-        connection = http.client.HTTPConnection(ADDRESS, timeout=2 * TIMEOUT)
-        connection.request(method, "/api/message?" + urllib.parse.urlencode(query), body, self.headers)
+    def request(self, method, path, body, headers):
+        connection = http.client.HTTPConnection(HTTP_ADDRESS, timeout=2 * TIMEOUT)
+        connection.request(method, path, body, self.headers | headers)
         response = connection.getresponse()
         text = response.read().decode()
-        assert response.status in (200, 204), text
+        assert response.status in (200, 202, 204), text
         return text, json.loads(response.headers.get("properties", "{}"))
+
+    def forward(self, to):
+        self.send(to, *self.message)
+
+
+class Rest(Http):
+    def call(self, method, query, body=None):
+        return self.request(method, "/api/message?" + urllib.parse.urlencode(query), body, {})
 
     def subscribe(self, source):
         self.call("GET", {"destination": source, "clientId": "page", "readTimeout": 0})
@@ -159,21 +172,122 @@ class Rest:
         self.message = self.call("GET", {"destination": source, "clientId": "page", "readTimeout": 1000 * TIMEOUT})
         return self.message
 
+
+def poll_until_found(poll):
+    deadline = time.monotonic() + TIMEOUT
+    while not (elements := poll()):
+        assert time.monotonic() < deadline, "no message arrived"
+        time.sleep(0.005)
+    return [ElementTree.tostring(element, encoding="unicode") for element in elements]
+
+
+class Ajax(Http):
+    def call(self, session, form):
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        self.request("POST", f"/amq?session={session}", urllib.parse.urlencode(form), headers)
+
+    def subscribe(self, source):
+        self.receipt, self.texts = "none", []
+        self.call(source, {"type": "listen", "destination": source, "message": "listener"})
+
+    def send(self, to, text, properties):
+        self.call("sender", {**properties, "type": "send", "destination": to, "message": text})
+
+    def poll(self, source):
+        root = ElementTree.fromstring(self.request("GET", f"/amq?session={source}&receipt={self.receipt}", None, {})[0])
+        self.receipt = root.get("receipt")
+        return root.findall("response/*")
+
+    def receive(self, source):
+        self.texts = self.texts or poll_until_found(lambda: self.poll(source))
+        self.message = self.texts.pop(0), {}
+        return self.message
+
+
+class Notification(Http):
+    def call(self, address, operation, content):
+        envelope = f"""<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"
+            xmlns:n="http://docs.oasis-open.org/wsn/b-2" xmlns:a="http://www.w3.org/2005/08/addressing">
+            <s:Body><n:{operation}>{content}</n:{operation}></s:Body></s:Envelope>"""
+        return self.request("POST", urllib.parse.urlsplit(address).path, envelope, {"Content-Type": "text/xml"})[0]
+
+    def subscribe(self, source):
+        self.pull_point = ElementTree.fromstring(self.call("/wsn", "CreatePullPoint", "")).findtext(".//{*}Address")
+        self.call("/wsn", "Subscribe", f"""
+            <n:ConsumerReference><a:Address>{self.pull_point}</a:Address></n:ConsumerReference>
+            <n:Filter><n:TopicExpression>{source.removeprefix("topic://")}</n:TopicExpression></n:Filter>""")
+
+    def send(self, to, text, properties):
+        self.call("/wsn", "Notify", f"""<n:NotificationMessage>
+            <n:Topic>{to.removeprefix("topic://")}</n:Topic><n:Message>{text}</n:Message></n:NotificationMessage>""")
+
+    def poll(self):
+        response = self.call(self.pull_point, "GetMessages", "<n:MaximumNumber>1</n:MaximumNumber>")
+        return ElementTree.fromstring(response).findall(".//{*}Message/*")
+
+    def receive(self, source):
+        self.message = poll_until_found(self.poll)[0], {}
+        return self.message
+
+
+class Xmpp:
+    HEADER = "<stream:stream xmlns='jabber:client' xmlns:stream='http://etherx.jabber.org/streams' to='shop' version='1.0'>"
+
+    def __init__(self, user):
+        self.socket, self.input = socket.create_connection(XMPP_ADDRESS.split(":"), TIMEOUT), b""
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        login = b64encode(f"\0{user}\0secret".encode()).decode()
+        self.call(f"{self.HEADER}<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{login}</auth>", b"<success")
+        self.call(f"{self.HEADER}<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>", b"</iq>")
+
+    def call(self, request, end):
+        self.socket.sendall(request.encode())
+        while end not in self.input:
+            chunk = self.socket.recv(4096)
+            self.input += chunk
+            assert chunk and b"type='error'" not in self.input, self.input
+        answer, self.input = self.input.split(end, 1)
+        return answer + end
+
+    def subscribe(self, source):
+        room = source.removeprefix("topic://")
+        self.call(f"<presence to='{room}@shop/me'><x xmlns='http://jabber.org/protocol/muc'/></presence>", b"</message>")
+
+    def send(self, to, text, properties):
+        self.message = ElementTree.fromstring(f"<message type='groupchat'><body>{escape(text)}</body></message>")
+        self.forward(to)
+
+    def receive(self, source):
+        self.message = ElementTree.fromstring(self.call("", b"</message>"))
+        return self.message.findtext("body"), {"JMSXUserID": self.message.get("from").split("/")[1]}
+
     def forward(self, to):
-        self.send(to, *self.message)
+        self.message.set("to", to.removeprefix("topic://") + "@shop")
+        self.socket.sendall(ElementTree.tostring(self.message))
 
 
-def expect(client, source, user, added):
+PROTOCOLS = (OpenWire, Amqp, Stomp, Mqtt, Rest, Ajax, Notification, Xmpp)
+# What each protocol can express.
+SENDS_PROPERTIES = (OpenWire, Amqp, Stomp, Mqtt, Rest, Ajax)
+RECEIVES_PROPERTIES = (OpenWire, Amqp, Stomp, Mqtt, Rest)
+NAMES_THE_SENDER = (OpenWire, Amqp, Stomp, Rest, Xmpp)
+HAS_QUEUES_AND_SCHEDULES = (OpenWire, Amqp, Stomp, Rest, Ajax)
+
+
+def expect(client, source, user, region, added):
     text, properties = client.receive(source)
-    assert (text, properties["region"]) == ("tea", "eu"), (text, properties)
-    assert not SCHEDULE.keys() & properties.keys(), properties
-    # MQTT has no field for the sender.
-    assert isinstance(client, Mqtt) or properties["JMSXUserID"] == user, properties
-    assert added <= properties.keys(), properties
+    # WS-Notification adds the namespace declarations of the envelope.
+    assert ElementTree.canonicalize(text) == "<item>tea</item>", text
+    if isinstance(client, NAMES_THE_SENDER):
+        assert properties["JMSXUserID"] == user, properties
+    if isinstance(client, RECEIVES_PROPERTIES):
+        assert properties.get("region") == region, properties
+        assert not SCHEDULE.keys() & properties.keys(), properties
+        assert added <= properties.keys(), properties
 
 
 def check(ann, bob, change):
-    name = f"{change}.{type(ann).__name__}.{type(bob).__name__}"
+    name = f"{change}.{type(ann).__name__}.{type(bob).__name__}".lower()
     print(name, flush=True)
     source, properties, count, added = {
         "delayed": (f"topic://{name}", SCHEDULE, 3, {"scheduledJobId"}),
@@ -184,20 +298,26 @@ def check(ann, bob, change):
     bob.subscribe(source)
     ann.subscribe(output)
     # The broker keeps a copy of MQTT properties that are not sorted, which must not hide those that it adds.
-    ann.send(f"topic://{name}", "tea", {"region": "eu", "item": "1", **properties})
+    ann.send(f"topic://{name}", "<item>tea</item>", {"region": "eu", "item": "1", **properties})
     if change == "failing":
         rejecter.reject(f"queue://{name}")
+    region = "eu" if isinstance(ann, SENDS_PROPERTIES) else None
     for _ in range(count):
-        expect(bob, source, "ann", added)
+        expect(bob, source, "ann", region, added)
         bob.forward(output)
-        expect(ann, output, "bob", added if isinstance(ann, Mqtt) else set())
-    bob.send(output, "end", {})
-    assert ann.receive(output)[0] == "end"
+        if isinstance(bob, RECEIVES_PROPERTIES):
+            expect(ann, output, "bob", region, added if isinstance(ann, Mqtt) else set())
+        else:
+            expect(ann, output, "bob", None, set())
+    bob.send(output, "<end/>", {})
+    assert ElementTree.fromstring(ann.receive(output)[0]).tag == "end"
 
 
 rejecter = Stomp("bob")
-anns, bobs = ([protocol(user) for protocol in (OpenWire, Amqp, Stomp, Mqtt, Rest)] for user in ("ann", "bob"))
-for ann, bob, change in itertools.product(anns, bobs, ["delayed", "failing", "routed"]):
-    # MQTT has no schedules of its own, and cannot read a dead-letter queue.
-    if (change, type(ann)) != ("delayed", Mqtt) and (change, type(bob)) != ("failing", Mqtt):
-        check(ann, bob, change)
+anns, bobs = ([protocol(user) for protocol in PROTOCOLS] for user in ("ann", "bob"))
+for ann, bob in itertools.product(anns, bobs):
+    check(ann, bob, "routed")
+    if isinstance(ann, HAS_QUEUES_AND_SCHEDULES):
+        check(ann, bob, "delayed")
+    if isinstance(bob, HAS_QUEUES_AND_SCHEDULES):
+        check(ann, bob, "failing")
