@@ -213,6 +213,11 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
             "Connections refused by a limit or in the TLS handshake.",
             network.refused_connections(),
         ),
+        (
+            "stomp_late_acks_total",
+            "ACK and NACK frames ignored after their UNSUBSCRIBE.",
+            network.late_acknowledgements(),
+        ),
     ] {
         text.add(name, help, [("", value)]);
     }

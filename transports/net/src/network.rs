@@ -95,6 +95,7 @@ struct State {
     registry: Arc<Registry>,
     ledger: Ledger,
     refused_connections: AtomicU64,
+    late_acknowledgements: AtomicU64,
     #[cfg(feature = "security")]
     failed_logins: AtomicU64,
     cluster_urls: OnceLock<watch::Sender<Vec<String>>>,
@@ -142,6 +143,7 @@ impl Network {
             registry: Arc::default(),
             cluster_urls: OnceLock::new(),
             refused_connections: AtomicU64::new(0),
+            late_acknowledgements: AtomicU64::new(0),
             #[cfg(feature = "security")]
             failed_logins: AtomicU64::new(0),
             ledger: Ledger::new(options.quotas.clone()),
@@ -301,6 +303,17 @@ impl Network {
 
     pub(crate) fn count_refusal(&self) {
         self.0.refused_connections.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of STOMP `ACK` and `NACK` frames that were ignored because they followed their `UNSUBSCRIBE`.
+    #[must_use]
+    pub fn late_acknowledgements(&self) -> u64 {
+        self.0.late_acknowledgements.load(Ordering::Relaxed)
+    }
+
+    /// Adds one to [`Self::late_acknowledgements`].
+    pub fn count_late_acknowledgement(&self) {
+        self.0.late_acknowledgements.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Waits until the broker may open a connection on behalf of a client. Such connections count towards the

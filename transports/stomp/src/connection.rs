@@ -32,7 +32,7 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream
     let result = match accepted {
         Ok(Some(upstream)) => {
             let mut connection = Connection {
-                session: Session::new(upstream, encoder.version),
+                session: Session::new(upstream, broker.network.clone(), encoder.version),
                 driver: Driver::new(Pending::in_order(), limits, broker.provider.clock()),
                 receipts: Receipts::default(),
                 writer: &mut writer,

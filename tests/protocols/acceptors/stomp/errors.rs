@@ -1,6 +1,8 @@
 //! Tests that an invalid STOMP request produces an `ERROR` frame and closes the connection.
 
+use corriere_broker::BrokerConfig;
 use corriere_core::DiscardReason;
+use corriere_net::Network;
 
 use crate::acceptors::clients::Peer;
 use crate::acceptors::server::Server;
@@ -101,8 +103,9 @@ async fn reply_to_a_requester_that_has_left_is_counted_and_is_no_error() {
 }
 
 #[tokio::test]
-async fn ack_that_follows_its_unsubscribe_is_no_error() {
-    let server = Server::start("stomp", "").await;
+async fn ack_that_follows_its_unsubscribe_is_counted_and_is_no_error() {
+    let network = Network::default();
+    let server = Server::start_with("stomp", "", BrokerConfig::default(), network.clone()).await;
     let mut peer = Peer::stomp(server.url()).await;
     peer.subscribe("q\nack:client").await;
     peer.send("q", &["order"]).await;
@@ -111,4 +114,5 @@ async fn ack_that_follows_its_unsubscribe_is_no_error() {
     peer.write(format!("ACK\nsubscription:s\nmessage-id:{}\n\n\0", message.header("message-id"))).await;
     peer.subscribe("q").await;
     peer.message("order").await;
+    assert_eq!(network.late_acknowledgements(), 2);
 }

@@ -12,7 +12,7 @@ use corriere_core::provider::{AckKind, Cause, Command, Receipt, SendMessage};
 use corriere_core::{SubscriptionId, TransactionId};
 use corriere_net::driver::{Cost, Writer};
 use corriere_net::mapping::excerpt;
-use corriere_net::{Inbound, Upstream};
+use corriere_net::{Inbound, Network, Upstream};
 
 use self::destinations::Destinations;
 use self::subscription::{Delivery, Mode};
@@ -24,6 +24,7 @@ use crate::message;
 #[derive(Debug)]
 pub(crate) struct Session {
     upstream: Upstream,
+    network: Network,
     version: Version,
     /// Whether the client has sent `DISCONNECT`.
     has_disconnected: bool,
@@ -50,9 +51,10 @@ struct Settlement {
 }
 
 impl Session {
-    pub(crate) fn new(upstream: Upstream, version: Version) -> Self {
+    pub(crate) fn new(upstream: Upstream, network: Network, version: Version) -> Self {
         Self {
             upstream,
+            network,
             version,
             has_disconnected: false,
             destinations: Destinations::default(),
@@ -118,6 +120,7 @@ impl Session {
         // A `MESSAGE` can cross the client's `UNSUBSCRIBE`, which has requeued it. A receipt or a commit would claim
         // that the message is settled, so those frames still fail.
         if transaction.is_none() && frame.get("receipt").is_none() && self.subscriptions.has_closed(frame) {
+            self.network.count_late_acknowledgement();
             return Ok(None);
         }
         let (subscription, deliveries) = self.subscriptions.take(frame)?;
