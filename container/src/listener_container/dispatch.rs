@@ -105,9 +105,13 @@ pub(super) async fn handle(
         // Pinning the future keeps each wrapper from storing and copying it.
         let handled =
             pin!(call_and_settle(shared, busy.worker, chain, session, pipeline, deliveries, &mut invocation));
-        let handled = pin!(shared.settings.send_chain.inputs(deliveries).scope(handled));
         let handled = pin!(session.run_handler(handled));
-        if span.is_none() { handled.await } else { handled.instrument(span.clone()).await }
+        let inputs = shared.settings.send_chain.inputs(deliveries);
+        if inputs.is_empty() && span.is_none() {
+            handled.await
+        } else {
+            inputs.scope(handled).instrument(span.clone()).await
+        }
     };
     let session_state = match (progress, settler) {
         (Progress::Done(settlement), _) => {

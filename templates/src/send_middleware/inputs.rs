@@ -23,6 +23,12 @@ impl Inputs {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
+    /// Returns `true` if there are no messages.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.messages().is_empty()
+    }
+
     /// Makes these the inputs of what `future` sends.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
