@@ -58,7 +58,8 @@ impl Machine {
 
     /// Charges the fact of `will` to a nearly full store, or fails if it does not fit.
     fn reserve_will_fact(&mut self, connection: ConnectionKey, will: &mut Will) -> Result<(), ProviderError> {
-        let size = will.message.size();
+        let topic_bytes = will.message.headers().destination.as_ref().map_or(0, |it| it.name().len());
+        let size = will.message.size() + topic_bytes;
         if size <= SMALL_WILL_BYTES {
             return Ok(());
         }
