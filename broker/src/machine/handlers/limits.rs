@@ -187,13 +187,7 @@ impl Machine {
     /// Returns the user who pays, if any.
     fn check_store_share(&mut self, demand: &Demand) -> Result<Option<Arc<str>>, Limit> {
         if let Origin::Replay { store_bytes: bytes @ 1.., is_awaited } = demand.origin {
-            // Copies are charged even while the store has room, or a user who may only read could fill the disk.
-            let (user, limit) = (&demand.user, self.cache.limit());
-            let ceiling = if is_awaited { overdraft_ceiling(limit, 0) } else { limit };
-            if self.store_account.used(user) + bytes > ceiling || bytes > self.store_account.remaining(user) {
-                return Err(Limit::StoreShare(self.store_account.share().unwrap_or(ceiling)));
-            }
-            return Ok(Some(Arc::clone(user)));
+            return self.check_store_for_copies(&demand.user, bytes, is_awaited).map(Some);
         }
         let (Some(share), Some(message)) = (self.store_account.share(), &demand.message) else {
             return Ok(None);
@@ -220,6 +214,21 @@ impl Machine {
             return Ok(Some(user));
         }
         Err(Limit::StoreShare(share))
+    }
+
+    /// Copies are charged even while the store has room, or a user who may only read could fill the disk.
+    fn check_store_for_copies(
+        &self,
+        user: &Arc<str>,
+        bytes: u64,
+        is_awaited: bool,
+    ) -> Result<Arc<str>, Limit> {
+        let limit = self.cache.limit();
+        let ceiling = if is_awaited { overdraft_ceiling(limit, 0) } else { limit };
+        if self.store_account.used(user) + bytes > ceiling || bytes > self.store_account.remaining(user) {
+            return Err(Limit::StoreShare(self.store_account.share().unwrap_or(ceiling)));
+        }
+        Ok(Arc::clone(user))
     }
 
     pub(super) fn reached_destination_limit(&mut self, demand: &Demand, target: Target) -> Option<Limit> {

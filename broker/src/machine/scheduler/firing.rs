@@ -88,9 +88,10 @@ impl SchedulerStep<'_> {
                 self.tasks.push(Task::Dispatch(key));
                 break;
             }
-            if self.suspend_if_denied(key.at(position), &job, target) {
-                self.context.budget().charge(COPY_COST);
-            } else if let Some(due) = self.prepare(key.at(position), &job, target) {
+            self.context.budget().charge(COPY_COST);
+            if !self.suspend_if_denied(key.at(position), &job, target)
+                && let Some(due) = self.prepare(key.at(position), &job, target)
+            {
                 return Some(SchedulerRequest::Deliver(Box::new(due)));
             }
         }
@@ -106,13 +107,13 @@ impl SchedulerStep<'_> {
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
         let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
         if due > now {
-            self.context.budget().charge(COPY_COST + 2 * cron_cost);
+            self.context.budget().charge(2 * cron_cost);
             self.postpone(at, self.scheduler.calendar.after_set_back(&schedule, count - 1, due, now), 0);
             return None;
         }
         let next = self.scheduler.calendar.next(&schedule, count, due, now);
         let message = Arc::new(job::delivery(job, target, &schedule, count, now));
-        self.context.budget().charge(2 * COPY_COST + cron_cost + message.header_size() as u64);
+        self.context.budget().charge(COPY_COST + cron_cost + message.header_size() as u64);
         // The last delivery replaces its job in the store, but each earlier one is a further message.
         let origin = if next.is_some() { Origin::Producer } else { Origin::Due };
         let demand = Demand::internal(target.clone(), Arc::clone(&message), job::owner(job), origin);
