@@ -14,7 +14,9 @@ use super::queue::Queue;
 #[derive(Debug, Default)]
 pub(crate) struct StepContext {
     now: Moment,
-    effects: Effects,
+    effects: Box<Effects>,
+    /// Whether the previous input of this step was a store result, whose messages have not been dispatched yet.
+    pub(crate) follows_completion: bool,
     limits: StepLimits,
     budget: WorkBudget,
     /// Queues scheduled for dispatch because a message or consumer credit became available.
@@ -51,6 +53,10 @@ impl StepContext {
 
     pub(crate) fn effects(&mut self) -> &mut Effects {
         &mut self.effects
+    }
+
+    pub(crate) fn replace_effects(&mut self, empty: Box<Effects>) -> Box<Effects> {
+        std::mem::replace(&mut self.effects, empty)
     }
 
     pub(crate) fn limits(&self) -> &StepLimits {

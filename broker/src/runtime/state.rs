@@ -1,5 +1,6 @@
 //! The state behind the broker lock: the machine, queued effects and waiting callers.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +17,14 @@ use super::recorder::{Follows, Recorder, Updates};
 use super::work::{AdminReplySender, Work};
 use crate::machine::{Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId};
 
+/// The number of effects of each kind for which room is kept between steps.
+const SPARE_EFFECTS: usize = 64;
+
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) machine: Machine,
+    /// The emptied effects of the last step.
+    spare_effects: Option<Box<Effects>>,
     pub(super) connections: LinkedHashMap<ConnectionKey, ConnectionEntry>,
     pub(super) pending: PendingCommands,
     /// Reply channels of admin requests in progress.
@@ -76,6 +82,7 @@ impl State {
     pub(super) fn new(machine: Machine, records_deliveries: bool, send_timeout: Duration) -> Self {
         Self {
             machine,
+            spare_effects: None,
             connections: LinkedHashMap::new(),
             pending: PendingCommands::new(send_timeout),
             admin_replies: LookupMap::new(),
@@ -170,77 +177,79 @@ impl State {
     }
 
     pub(super) fn step(&mut self, now: Moment, input: Input) {
-        let effects = if self.completed.is_empty() {
-            self.machine.step(now, input)
-        } else {
-            let completed = self.completed.drain(..).map(|(batch, outcome)| Input::Stored { batch, outcome });
-            self.machine.step_all(now, completed.chain([input]))
-        };
+        self.machine.begin_step(now, self.completed.is_empty() && matches!(input, Input::Tick));
+        for (batch, outcome) in self.completed.drain(..) {
+            self.machine.apply(Input::Stored { batch, outcome });
+        }
+        self.machine.apply(input);
+        let mut effects = self.machine.end_step(self.spare_effects.take().unwrap_or_default());
         self.deferred_sends = 0;
         self.last_step = now;
-        self.queue_effects(effects, now.steady);
+        self.queue_effects(&mut effects, now.steady);
+        self.spare_effects = Some(effects);
     }
 
-    pub(super) fn queue_effects(&mut self, effects: Effects, now: Timestamp) {
-        self.resumes_appends |= effects.resume_appends;
-        for Batch { id, operations, is_awaited } in effects.store {
-            let resumes_appends = std::mem::take(&mut self.resumes_appends);
+    /// Moves all of `effects` to the effect queue and the recorder.
+    pub(super) fn queue_effects(&mut self, effects: &mut Effects, now: Timestamp) {
+        self.resumes_appends |= take(&mut effects.resume_appends);
+        drain_each(&mut effects.store, |Batch { id, operations, is_awaited }| {
+            let resumes_appends = take(&mut self.resumes_appends);
             self.work
                 .pending
                 .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
-        }
+        });
+        let records = Records { attempts: take(&mut effects.attempts), marks: take(&mut effects.marks) };
+        let waiting = take(&mut effects.await_delivery_log);
         if self.records_deliveries {
-            let updates = Updates { attempts: effects.attempts, marks: effects.marks };
-            self.recorder.add(updates, effects.await_delivery_log);
+            self.recorder.add(records, waiting);
         }
         if !effects.load.is_empty() {
-            self.work.pending.push_back(Work::Load(effects.load));
+            self.work.pending.push_back(Work::Load(take(&mut effects.load)));
         }
-        // These lists are almost always empty, and `extend` is slow even then.
-        for (page, range) in effects.scan {
+        drain_each(&mut effects.scan, |(page, range)| {
             self.work.pending.push_back(Work::Scan(page, range));
-        }
-        for (queue, error) in effects.quarantined_pages {
+        });
+        drain_each(&mut effects.quarantined_pages, |(queue, error)| {
             self.work.pending.push_back(Work::QuarantinePage(queue, error));
-        }
+        });
         if !effects.spill.is_empty() {
-            self.work.pending.push_back(Work::Spill(effects.spill));
+            self.work.pending.push_back(Work::Spill(take(&mut effects.spill)));
         }
         if !effects.remove_spilled.is_empty() {
-            self.work.pending.push_back(Work::RemoveSpilled(effects.remove_spilled));
+            self.work.pending.push_back(Work::RemoveSpilled(take(&mut effects.remove_spilled)));
         }
-        for warning in effects.flow_warnings {
+        drain_each(&mut effects.flow_warnings, |warning| {
             self.work.pending.push_back(Work::FlowWarning(warning));
-        }
+        });
         if !effects.discards.is_empty() {
-            self.work.pending.push_back(Work::Discards(effects.discards));
+            self.work.pending.push_back(Work::Discards(take(&mut effects.discards)));
         }
-        for message in effects.dead_letters {
+        drain_each(&mut effects.dead_letters, |message| {
             self.work.pending.push_back(Work::LogDeadLetter(message));
-        }
-        for message in effects.quarantined {
+        });
+        drain_each(&mut effects.quarantined, |message| {
             self.work.pending.push_back(Work::Quarantine(message));
-        }
-        for (connection, event) in effects.notifications {
+        });
+        drain_each(&mut effects.notifications, |(connection, event)| {
             self.queue_event(connection, event);
-        }
-        for (connection, batch) in effects.deliveries {
+        });
+        drain_each(&mut effects.deliveries, |(connection, batch)| {
             if let Some(entry) = self.connections.get(&connection) {
                 self.recorder.route_deliveries(connection, &entry.sink, batch, &mut self.work.pending);
             }
-        }
-        for (request_id, outcome) in effects.admin_results {
+        });
+        drain_each(&mut effects.admin_results, |(request_id, outcome)| {
             if let Some(reply) = self.admin_replies.remove(&request_id) {
                 self.work.pending.push_back(Work::AdminReply(reply, outcome));
             }
-        }
-        for (connection, subscription) in effects.browse_ends {
+        });
+        drain_each(&mut effects.browse_ends, |(connection, subscription)| {
             self.queue_event(connection, Event::BrowseEnded { subscription });
-        }
-        for (connection, event) in effects.slow_consumers {
+        });
+        drain_each(&mut effects.slow_consumers, |(connection, event)| {
             self.queue_event(connection, event);
-        }
-        for (request_id, outcome) in effects.confirmations {
+        });
+        drain_each(&mut effects.confirmations, |(request_id, outcome)| {
             if let Err(error) = &outcome
                 && self.should_warn(error, now)
             {
@@ -256,7 +265,7 @@ impl State {
                     &mut self.work.pending,
                 );
             }
-        }
+        });
         // This step has answered the blocked sends that have timed out, so the rest are in the store.
         while let Some((confirmer, error)) = self.pending.pop_timed_out(now) {
             self.work.pending.push_back(Work::Confirm(confirmer, Err(error)));
@@ -317,15 +326,24 @@ impl State {
             } else {
                 self.work.pending.push_back(Work::Drop(waiting));
             }
-            let admin_replies = std::mem::take(&mut self.admin_replies).into_values();
+            let admin_replies = take(&mut self.admin_replies).into_values();
             self.work.pending.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
             self.stopped = Some(error);
         }
-        for (_, entry) in std::mem::take(&mut self.connections) {
+        for (_, entry) in take(&mut self.connections) {
             self.work.pending.push_back(Work::Notify(
                 entry.sink,
                 Event::ConnectionLost { error: ProviderError::ConnectionLost },
             ));
         }
+    }
+}
+
+/// Empties `list` in order. Most lists of effects are almost always empty, and even an empty `drain` has a cost.
+#[inline]
+fn drain_each<T>(list: &mut Vec<T>, handle: impl FnMut(T)) {
+    if !list.is_empty() {
+        list.drain(..).for_each(handle);
+        list.shrink_to(SPARE_EFFECTS);
     }
 }

@@ -232,7 +232,7 @@ fn memory_full_warning_is_logged_at_most_once_per_minute() {
     for (millis, warnings) in [(0, 1), (59_999, 1), (60_000, 2), (60_001, 2)] {
         let confirmations = vec![(RequestId(1), Err(error.clone()))];
         state.queue_effects(
-            crate::machine::Effects { confirmations, ..Default::default() },
+            &mut crate::machine::Effects { confirmations, ..Default::default() },
             Timestamp(millis),
         );
         assert_eq!(state.work.pending.iter().filter(|work| matches!(work, Work::Warn(_))).count(), warnings);

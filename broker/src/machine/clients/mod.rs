@@ -403,6 +403,10 @@ impl Clients {
         self.awaiting_dispatch.entry(key).or_default().push(request);
     }
 
+    pub(crate) fn has_requests_awaiting_dispatch(&self) -> bool {
+        !self.awaiting_dispatch.is_empty()
+    }
+
     /// Removes and returns the deferred requests that are ready for a reply (see `confirm_after_dispatch`). A
     /// request is ready once its consumer or browser is no longer waiting for messages to load, and all of its queues
     /// have had their turn. A drain request also waits while `is_filling` tells that published messages may still
@@ -416,9 +420,6 @@ impl Clients {
         max_skips: usize,
         now: Moment,
     ) -> Vec<(ConsumerKey, Vec<RequestId>)> {
-        if self.awaiting_dispatch.is_empty() {
-            return Vec::new();
-        }
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
             Some(consumer) => {
                 let may_fill = |it: &Queue| {
@@ -470,12 +471,17 @@ impl Clients {
         connection.deliveries.push(dispatch);
     }
 
-    pub(crate) fn take_deliveries(&mut self, now: Timestamp) -> Vec<(ConnectionKey, Vec<Dispatch>)> {
-        let take = |key| {
-            let connection = self.connections.get_mut(&key)?;
+    /// Moves the buffered deliveries to `output`.
+    pub(crate) fn take_deliveries(
+        &mut self,
+        now: Timestamp,
+        output: &mut Vec<(ConnectionKey, Vec<Dispatch>)>,
+    ) {
+        for key in &self.with_deliveries {
+            let Some(connection) = self.connections.get_mut(key) else { continue };
             connection.traffic.dispatched.add(connection.deliveries.len() as u64, now);
-            Some((key, std::mem::take(&mut connection.deliveries)))
-        };
-        self.with_deliveries.drain(..).filter_map(take).collect()
+            output.push((*key, std::mem::take(&mut connection.deliveries)));
+        }
+        self.with_deliveries.clear();
     }
 }

@@ -31,8 +31,12 @@ impl Machine {
 
     /// Processes several inputs in order and returns their combined effects.
     pub fn step_all(&mut self, now: impl Into<Moment>, inputs: impl IntoIterator<Item = Input>) -> Effects {
-        self.apply(now.into(), inputs);
-        self.take_effects()
+        let mut inputs = inputs.into_iter().peekable();
+        self.begin_step(now.into(), matches!(inputs.peek(), Some(Input::Tick)));
+        for input in inputs {
+            self.apply(input);
+        }
+        *self.end_step(Box::default())
     }
 
     /// Processes a command, but defers its effects until the next state machine step. If the command succeeds
@@ -44,12 +48,14 @@ impl Machine {
         request_id: RequestId,
         command: Command,
     ) -> Option<Confirmation> {
-        self.apply(now, [Input::Command { connection, request_id, command }]);
+        self.begin_step(now, false);
+        self.apply(Input::Command { connection, request_id, command });
         let confirmations = &mut self.context.effects().confirmations;
         confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
     }
 
-    fn apply(&mut self, now: Moment, inputs: impl IntoIterator<Item = Input>) {
+    /// Advances the time and does the work that is due. Continue with [`Self::apply`] and [`Self::end_step`].
+    pub(crate) fn begin_step(&mut self, now: Moment, is_tick: bool) {
         let is_set_back = now.skew_millis < self.context.moment().skew_millis;
         self.context.advance_to(now);
         if is_set_back {
@@ -61,30 +67,36 @@ impl Machine {
             self.run_until_idle();
         }
         // Only a tick runs tasks. Otherwise one client's backlog of them would slow every command.
-        let mut inputs = inputs.into_iter().peekable();
-        if matches!(inputs.peek(), Some(Input::Tick)) {
+        if is_tick {
             self.run_tasks(waiting_tasks);
         }
         // The inputs have a budget of their own, so that other clients' unfinished work does not hold them back.
         self.context.renew_budget();
-        let mut follows_completion = false;
-        for input in inputs {
-            let is_completion = matches!(input, Input::Stored { .. });
-            if is_completion {
-                // Consecutive completions, as from a group commit, share one dispatch pass.
-                self.handle_input(input);
-            } else {
-                if follows_completion {
-                    self.run_until_idle();
-                }
-                self.handle_input(input);
-                self.run_until_idle();
-                self.confirm_dispatched();
-                self.release_poison_acks();
-            }
-            self.writes.submit(&mut self.context.effects().store);
-            follows_completion = is_completion;
+        self.context.follows_completion = false;
+    }
+
+    #[inline]
+    pub(crate) fn apply(&mut self, input: Input) {
+        // Consecutive completions, as from a group commit, share one dispatch pass.
+        let is_completion = matches!(input, Input::Stored { .. });
+        if self.context.follows_completion && !is_completion {
+            self.run_until_idle();
         }
+        self.handle_input(input);
+        if !is_completion {
+            self.follow_up();
+        }
+        self.writes.submit(&mut self.context.effects().store);
+        self.context.follows_completion = is_completion;
+    }
+
+    /// Does the work that the inputs have caused, and answers the requests that have waited for it.
+    fn follow_up(&mut self) {
+        self.run_until_idle();
+        if self.clients.has_requests_awaiting_dispatch() {
+            self.confirm_dispatched();
+        }
+        self.release_poison_acks();
     }
 
     /// Corrects the timers that were based on a wall-clock time that has been taken back.
@@ -99,13 +111,12 @@ impl Machine {
         }
     }
 
-    fn take_effects(&mut self) -> Effects {
-        self.run_until_idle();
-        self.confirm_dispatched();
-        self.release_poison_acks();
+    /// Returns the effects since the last call. `empty` collects the next ones, so a caller can reuse its allocations.
+    pub(crate) fn end_step(&mut self, empty: Box<Effects>) -> Box<Effects> {
+        self.follow_up();
         self.refresh_attempts();
         self.unload_excess();
-        let mut effects = std::mem::take(self.context.effects());
+        let mut effects = self.context.replace_effects(empty);
         self.writes.submit(&mut effects.store);
         effects.attempts = self.attempts.take_updates();
         effects.marks = self.marks.take_updates();
@@ -114,7 +125,7 @@ impl Machine {
         self.sweep_marks();
         effects.load.extend(self.pager.take_requests());
         effects.remove_spilled = self.cache.take_released_spills();
-        effects.deliveries = self.clients.take_deliveries(self.context.now());
+        self.clients.take_deliveries(self.context.now(), &mut effects.deliveries);
         effects.wake_at = if self.tasks.is_empty() {
             self.timers.next_due(self.context.moment())
         } else {
