@@ -388,7 +388,9 @@ impl MessageCache {
     /// Undoes [`Self::add_entries`], starting with the entries that were charged.
     pub(crate) fn remove_entries(&mut self, target: Target, count: u64) {
         let mut charged = 0;
-        if let hash_map::Entry::Occupied(mut held) = self.charged_entries.entry(target) {
+        if !self.charged_entries.is_empty()
+            && let hash_map::Entry::Occupied(mut held) = self.charged_entries.entry(target)
+        {
             charged = count.min(*held.get());
             *held.get_mut() -= charged;
             if *held.get() == 0 {

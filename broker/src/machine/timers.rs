@@ -63,6 +63,11 @@ impl Timeline {
         self.timed.first().into_iter().chain(message_timer).min().copied()
     }
 
+    #[inline]
+    fn next_due(&self) -> Option<Timestamp> {
+        earliest(self.timed.first().map(|(due, _)| *due), self.message_timers.first().map(|(due, _)| *due))
+    }
+
     fn has_due_message_timer(&self, time: Timestamp) -> bool {
         self.message_timers.first().is_some_and(|(due, _)| *due <= time)
     }
@@ -102,8 +107,9 @@ impl Timers {
     }
 
     /// Returns the steady time at which the next timer is due.
+    #[inline]
     pub(crate) fn next_due(&self, now: Moment) -> Option<Timestamp> {
-        self.first(now, false).map(|(due, _)| due)
+        earliest(self.steady.next_due(), self.wall.next_due().map(|due| now.to_steady(due)))
     }
 
     fn first(&self, now: Moment, skips_messages: bool) -> Option<(Timestamp, Timer)> {
@@ -128,5 +134,12 @@ impl Timers {
     /// Returns whether an expiry or a job that was due at or before the wall-clock `time` has not fired yet.
     pub(crate) fn is_holding_back(&self, time: Timestamp) -> bool {
         self.wall.has_due_message_timer(time)
+    }
+}
+
+fn earliest(this: Option<Timestamp>, that: Option<Timestamp>) -> Option<Timestamp> {
+    match (this, that) {
+        (Some(this), Some(that)) => Some(this.min(that)),
+        _ => this.or(that),
     }
 }

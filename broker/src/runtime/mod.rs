@@ -35,6 +35,7 @@ use corriere_store::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
+use tracing::level_filters::LevelFilter;
 use tracing::span::EnteredSpan;
 
 use self::spill::SpillStore;
@@ -505,8 +506,13 @@ impl BrokerRuntime {
 }
 
 /// Enters the span of one state machine step. The `bystander` benchmark times these spans.
-fn step_span() -> EnteredSpan {
-    tracing::trace_span!("broker_step").entered()
+#[inline]
+fn step_span() -> Option<EnteredSpan> {
+    // Even a disabled span is expensive if some crate enables the `log` feature of `tracing`.
+    if LevelFilter::current() != LevelFilter::TRACE {
+        return None;
+    }
+    Some(tracing::trace_span!("broker_step").entered())
 }
 
 /// Starts the spill store if one is configured. Otherwise disables spilling in `config`.

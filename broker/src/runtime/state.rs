@@ -143,7 +143,9 @@ impl State {
         if let Some(error) = &self.stopped {
             return Err(error.clone());
         }
-        let entry = self.connections.get_mut(&connection).ok_or(ProviderError::ConnectionLost)?;
+        let Some(entry) = self.connections.get_mut(&connection) else {
+            return Err(ProviderError::ConnectionLost);
+        };
         match command {
             Command::Acceptor(AcceptorCommand::ReleaseClientId) => entry.client_id = None,
             Command::Close => self.remove_connection(connection),

@@ -172,6 +172,10 @@ impl Admission {
         self.for_memory.get(number).or_else(|| self.for_store.get(number)).map(|(blocked, _)| blocked)
     }
 
+    pub(crate) fn has_blocked_sends(&self) -> bool {
+        !self.for_memory.is_empty() || !self.for_store.is_empty()
+    }
+
     pub(crate) fn memory_waiters(&self) -> &BlockedSends {
         &self.for_memory
     }

@@ -98,12 +98,15 @@ impl DispatchMarks {
 
     /// Returns the bitmaps that changed since the last call, as `(slot, bitmap)` pairs to write to the store.
     pub(crate) fn take_updates(&mut self) -> Vec<(u32, DispatchMark)> {
-        let update = |number| {
-            let block = self.blocks.get_mut(&number)?;
+        let mut updates = Vec::new();
+        for number in &self.dirty {
+            let Some(block) = self.blocks.get_mut(number) else { continue };
             block.is_dirty = false;
-            Some((block.slot, DispatchMark { first: StoredId(number * BLOCK_IDS), bits: block.bits }))
-        };
-        self.dirty.drain(..).filter_map(update).collect()
+            updates
+                .push((block.slot, DispatchMark { first: StoredId(number * BLOCK_IDS), bits: block.bits }));
+        }
+        self.dirty.clear();
+        updates
     }
 
     /// Begins a sweep if one is due, and does one step's part of it. The sweep removes each block that contains no

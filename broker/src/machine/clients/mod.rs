@@ -117,7 +117,8 @@ impl Clients {
     /// Returns the id that identifies a connection's local transactions in the store. It includes the user,
     /// because different users can choose the same connection id.
     pub(crate) fn store_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
-        self.connections.get(&key).map(|connection| &connection.store_id).ok_or(ProviderError::ConnectionLost)
+        let Some(connection) = self.connections.get(&key) else { return Err(ProviderError::ConnectionLost) };
+        Ok(&connection.store_id)
     }
 
     /// Returns the quota account of a remote connection.

@@ -179,6 +179,10 @@ impl Destinations {
         Some(target)
     }
 
+    pub(crate) fn has_new_queues(&self) -> bool {
+        !self.new_queues.is_empty()
+    }
+
     pub(crate) fn pop_new_queue(&mut self) -> Option<QueueKey> {
         self.new_queues.pop()
     }

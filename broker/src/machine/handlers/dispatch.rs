@@ -30,8 +30,12 @@ impl Machine {
                     self.dispatch_reserved(key);
                 }
             }
-            self.admit_blocked_sends();
-            self.bind_new_queues();
+            if self.admission.has_blocked_sends() {
+                self.admit_blocked_sends();
+            }
+            if self.destinations.has_new_queues() {
+                self.bind_new_queues();
+            }
             if self.context.has_due_consumers() {
                 continue;
             }

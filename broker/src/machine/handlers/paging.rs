@@ -150,6 +150,9 @@ impl Machine {
     /// may be using.
     pub(super) fn transactions_at_destination_limit(&mut self) -> Vec<TransactionKey> {
         let shortage = self.admission.shortage();
+        if shortage.sends.is_empty() {
+            return Vec::new();
+        }
         let sends = shortage.sends.iter().filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
         let numbers: Vec<u64> = sends.map(|(number, _)| *number).collect();
         let waiters = self.admission.memory_waiters();

@@ -63,7 +63,9 @@ impl Machine {
         }
         self.context.renew_budget();
         let waiting_tasks = self.tasks.len();
-        if self.fire_timers() || self.context.has_due_work() {
+        let has_due_timer =
+            self.timers.next_due(self.context.moment()).is_some_and(|due| due <= self.context.now());
+        if (has_due_timer && self.fire_timers()) || self.context.has_due_work() {
             self.run_until_idle();
         }
         // Only a tick runs tasks. Otherwise one client's backlog of them would slow every command.
