@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_core::{Destination, Message, Timestamp};
+use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_store::StoredId;
 
 use super::admission::{DuplicateKey, SendRequest};
@@ -19,8 +19,8 @@ use super::usage::UsageToken;
 #[derive(Debug)]
 pub(crate) enum OnStored {
     /// Enqueue a non-transacted message and reply to the producer. `message` still has the destination that
-    /// the producer specified, so that the send can be retried.
-    Send { routed: RoutedMessage, message: Arc<Message>, request: SendRequest },
+    /// the producer specified, so that the send can be retried. Duplicate detection knows it by `id`.
+    Send { routed: RoutedMessage, message: Arc<Message>, id: MessageId, request: SendRequest },
     /// Enqueue a message on a dead-letter queue. `source` is the entry removed from the original queue, or
     /// `None` if the original message was not persisted.
     DeadLetter { routed: RoutedMessage, source: Option<Box<RemovedEntry>> },

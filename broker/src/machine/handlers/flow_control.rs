@@ -9,7 +9,9 @@ use super::limits::usable_part;
 use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::accounts::Ticket;
-use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Origin, Resource, SendRequest};
+use crate::machine::admission::{
+    BlockedSend, Demand, DuplicateKey, Lane, Limit, Origin, Resource, SendRequest,
+};
 use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
 use crate::machine::state::Machine;
@@ -183,8 +185,10 @@ impl Machine {
 
     fn accept_blocked(&mut self, blocked: BlockedSend, ticket: Ticket) {
         let transaction = self.unblock(&blocked);
-        if !self.handle_duplicate(blocked.request, &blocked.send) {
-            self.accept_original(blocked.request, blocked.send, ticket);
+        // The send was validated before it was blocked.
+        let key = DuplicateKey::of(&blocked.send.message, self.destinations.config()).unwrap_or_default();
+        if !self.handle_duplicate(blocked.request, &blocked.send, key.as_ref()) {
+            self.accept_original(blocked.request, blocked.send, key, ticket);
         }
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);

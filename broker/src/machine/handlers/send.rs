@@ -34,10 +34,13 @@ impl Machine {
         request: RequestId,
         mut send: SendMessage,
     ) -> Result<(), ProviderError> {
-        if let Err(error) = self.validate_send(connection, &send) {
-            self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
-            return Err(error);
-        }
+        let duplicate_key = match self.validate_send(connection, &send) {
+            Ok(key) => key,
+            Err(error) => {
+                self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
+                return Err(error);
+            }
+        };
         self.clients.count_send(connection, send.message.headers().destination.as_ref(), self.context.now());
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
@@ -47,7 +50,7 @@ impl Machine {
         }
         let request = self.admission.register(connection, request, &send, self.context.now());
         // A resent message needs no quota, because its original has been charged.
-        if self.handle_duplicate(request, &send) {
+        if self.handle_duplicate(request, &send, duplicate_key.as_ref()) {
             return Ok(());
         }
         if let Err(error) = self.check_send_quotas(connection, &send.message) {
@@ -55,13 +58,18 @@ impl Machine {
             return Ok(());
         }
         match self.admit_send(&request, &send) {
-            Ok(ticket) => self.accept_original(request, send, ticket),
+            Ok(ticket) => self.accept_original(request, send, duplicate_key, ticket),
             Err(resource) => self.block_send(request, send, resource),
         }
         Ok(())
     }
 
-    fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
+    /// Returns the duplicate id of a valid send, if it has one.
+    fn validate_send(
+        &mut self,
+        connection: ConnectionKey,
+        send: &SendMessage,
+    ) -> Result<Option<DuplicateKey>, ProviderError> {
         if let Some(id) = &send.transaction {
             let transaction = self.transactions.active(connection, id)?;
             if let Some(reason) = transaction.failure() {
@@ -82,12 +90,13 @@ impl Machine {
         self.destinations.check_declared(destination)?;
         self.check_send_cost(&send.message)?;
         self.check_room_to_retain(connection, send)?;
-        if DuplicateKey::of(&send.message, self.destinations.config())?.is_some()
+        let key = DuplicateKey::of(&send.message, self.destinations.config())?;
+        if key.is_some()
             && let Some(id) = &send.transaction
         {
             self.duplicate_ids.check_room(&transaction_key(connection, id))?;
         }
-        Ok(())
+        Ok(key)
     }
 
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
@@ -103,10 +112,15 @@ impl Machine {
     ///
     /// A duplicate is normally dropped, and the producer gets the result of the original send. If the
     /// original is part of an in-doubt transaction, the duplicate fails with `ProviderError::InDoubt`.
-    pub(super) fn handle_duplicate(&mut self, request: SendRequest, send: &SendMessage) -> bool {
+    pub(super) fn handle_duplicate(
+        &mut self,
+        request: SendRequest,
+        send: &SendMessage,
+        key: Option<&DuplicateKey>,
+    ) -> bool {
         let headers = send.message.headers();
         let Some(original) = self.find_original(request.connection, &send.message) else {
-            return self.handle_duplicate_id(request, send);
+            return key.is_some_and(|key| self.handle_duplicate_id(request, send, key));
         };
         let Some(id) = headers.message_id.as_ref().expected() else { return false };
         match original {
@@ -161,8 +175,9 @@ impl Machine {
         let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None);
         let side = self.side_writes(request.connection, &message, &routed, append.is_some());
         if append.is_some() || !side.operations.is_empty() {
-            self.dedup.begin_storing(qualify(sender(&message), id));
-            self.writes.begin_batch(append, OnStored::Send { routed, message, request });
+            let id = qualify(sender(&message), id);
+            self.dedup.begin_storing(id.clone());
+            self.writes.begin_batch(append, OnStored::Send { routed, message, id, request });
             return self.writes.join_last(side);
         }
         let write_count = self.retained.write_count();
@@ -231,15 +246,15 @@ impl Machine {
         &mut self,
         routed: RoutedMessage,
         message: &Arc<Message>,
+        id: &MessageId,
         request: SendRequest,
         outcome: &Result<(), StoreError>,
     ) {
-        let Some(id) = send_id(message).expected() else { return };
-        let resends = self.dedup.end_storing(&id);
+        let resends = self.dedup.end_storing(id);
         let write_count = self.retained.write_count();
         let result = match outcome {
             Ok(()) => {
-                self.dedup.record_stored(&id);
+                self.dedup.record_stored(id);
                 self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
                 Ok(Confirmation::Done)
             }
@@ -270,12 +285,11 @@ impl Machine {
 
     /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
     /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
-    fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else { return false };
+    fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage, key: &DuplicateKey) -> bool {
         let own =
             send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
-        match self.duplicate_ids.claim_of(&key) {
-            None if !self.is_recent_duplicate_id(&key) => return false,
+        match self.duplicate_ids.claim_of(key) {
+            None if !self.is_recent_duplicate_id(key) => return false,
             Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
             // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
             Some(claim) if Some(claim) != own.as_ref() => {
@@ -286,14 +300,20 @@ impl Machine {
             }
             _ => self.confirm(request.id, Ok(Confirmation::Done)),
         }
-        self.count_duplicate_id(&key);
+        self.count_duplicate_id(key);
         true
     }
 
     /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
     /// that later sends with the same id are detected.
-    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else {
+    pub(super) fn accept_original(
+        &mut self,
+        request: SendRequest,
+        send: SendMessage,
+        key: Option<DuplicateKey>,
+        ticket: Ticket,
+    ) {
+        let Some(key) = key else {
             return self.accept_send(request, send, ticket);
         };
         let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));

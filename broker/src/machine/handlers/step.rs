@@ -427,8 +427,8 @@ impl Machine {
             );
         for continuation in waiters.continuations {
             match continuation {
-                OnStored::Send { routed, message, request } => {
-                    self.on_send_stored(routed, &message, request, outcome);
+                OnStored::Send { routed, message, id, request } => {
+                    self.on_send_stored(routed, &message, &id, request, outcome);
                 }
                 OnStored::DeadLetter { routed, source } => match outcome {
                     Ok(()) => self.complete_transfer(routed, source),
