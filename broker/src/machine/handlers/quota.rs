@@ -36,7 +36,7 @@ impl Machine {
         destination: &Destination,
     ) -> Result<(), ProviderError> {
         let is_job = internal::is_job_queue(destination);
-        if !is_job && destination.is_physical() && self.destinations.find(destination).is_some() {
+        if !is_job && self.destinations.route_of(destination).is_some() {
             return Ok(());
         }
         // The delivery of a scheduled message has no sender who could pay for its target.

@@ -36,8 +36,14 @@ impl Machine {
         sender: ConnectionKey,
     ) -> Option<RoutedMessage> {
         let destination = message.headers().destination.as_ref()?;
-        if !destination.is_composite() && self.destinations.is_direct(destination) {
-            let target = self.destinations.find_or_create(destination)?;
+        let direct_target = match self.destinations.route_of(destination) {
+            Some(route) if route.is_direct => Some(route.target),
+            None if !destination.is_composite() && self.destinations.is_direct(destination) => {
+                Some(self.destinations.find_or_create(destination)?)
+            }
+            _ => None,
+        };
+        if let Some(target) = direct_target {
             return Some(self.route(message, target, sender));
         }
         let targets = self.resolve_targets(destination, &message);
