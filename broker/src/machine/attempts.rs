@@ -171,7 +171,7 @@ fn slot_value(
     destinations: &Destinations,
     is_in_doubt: impl Fn(&TransactionId) -> bool,
 ) -> Option<SlotValue> {
-    let (number, unacked) = delivery.filter(|(_, it)| !it.transaction.as_ref().is_some_and(is_in_doubt))?;
+    let (number, unacked) = delivery.filter(|(_, it)| !it.transaction.as_deref().is_some_and(is_in_doubt))?;
     let at = unacked.at;
     let entry =
         destinations.queue(at.queue)?.stored_entry(at.position).filter(|entry| entry.delivery_count() > 1)?;

@@ -91,8 +91,8 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
     }
 
     pub(crate) fn remove(&mut self, key: K) -> Option<V> {
-        let blocks = self.blocks.as_mut()?;
-        let value = blocks.remove(key.into())?;
+        let (blocks, key): (_, u64) = (self.blocks.as_mut()?, key.into());
+        let value = blocks.edit(key, |block| block.remove(key)).flatten()?;
         self.len -= 1;
         if self.len == 0 {
             blocks.newest.values.shrink_to(IDLE_CAPACITY);
@@ -143,15 +143,29 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
 
     /// Calls `update` on the keys in `first..=last` and their values, in order. The range may be empty.
     pub(crate) fn update_range(&mut self, first: K, last: K, mut update: impl FnMut(K, &mut V)) {
+        self.retain_range(first, last, |key, value| {
+            update(key, value);
+            true
+        });
+    }
+
+    /// Like [`Self::update_range`], but removes the keys for which `keep` returns `false`.
+    pub(crate) fn retain_range(&mut self, first: K, last: K, mut keep: impl FnMut(K, &mut V) -> bool) {
         let Some(blocks) = &mut self.blocks else { return };
         let (mut from, last): (u64, u64) = (first.into(), last.into());
         while from <= last
             && let Some(key) = blocks.next_block(from).next_key(from)
             && key <= last
-            && let Some(value) = blocks.get_mut(key)
         {
-            update(K::from(key), value);
-            from = key + 1;
+            blocks.edit(key, |block| {
+                let before = block.values.len();
+                block.retain_range(key, last, |key, value| keep(K::from(key), value));
+                self.len -= before - block.values.len();
+            });
+            from = start_of(key).saturating_add(BLOCK_KEYS);
+        }
+        if self.len == 0 {
+            blocks.newest.values.shrink_to(IDLE_CAPACITY);
         }
     }
 }
@@ -197,13 +211,15 @@ impl<V> Blocks<V> {
         self.older.insert(previous.start, previous);
     }
 
-    fn remove(&mut self, key: u64) -> Option<V> {
+    /// Lets `change` remove values from the block of `key`, and frees their memory. Returns `None` if there is no block.
+    #[inline]
+    fn edit<T>(&mut self, key: u64, change: impl FnOnce(&mut Block<V>) -> T) -> Option<T> {
         let start = start_of(key);
         if start == self.newest.start {
-            return self.newest.remove(key);
+            return Some(change(&mut self.newest));
         }
         let block = self.older.get_mut(&start)?;
-        let value = block.remove(key)?;
+        let result = change(block);
         if !block.values.is_empty() {
             block.shrink_if_sparse();
         } else if self.older.len() == 1 {
@@ -212,7 +228,7 @@ impl<V> Blocks<V> {
         } else {
             self.older.remove(&start);
         }
-        Some(value)
+        Some(result)
     }
 }
 
@@ -258,9 +274,28 @@ impl<V> Block<V> {
     }
 
     fn remove(&mut self, key: u64) -> Option<V> {
-        let index = self.index_of(key)?;
+        self.remove_at(key, self.index_of(key)?)
+    }
+
+    #[inline]
+    fn remove_at(&mut self, key: u64, index: usize) -> Option<V> {
         self.present &= !bit_of(key);
         if index == 0 { self.values.pop_front() } else { self.values.remove(index) }
+    }
+
+    /// `from` must belong to this block.
+    fn retain_range(&mut self, mut from: u64, last: u64, mut keep: impl FnMut(u64, &mut V) -> bool) {
+        let mut index = self.count_before(from);
+        while let Some(key) = self.next_key(from)
+            && key <= last
+        {
+            if keep(key, &mut self.values[index]) {
+                index += 1;
+            } else {
+                self.remove_at(key, index);
+            }
+            from = key + 1;
+        }
     }
 
     /// Keeps the memory in proportion to the values, even if only one key of each block remains.
@@ -315,6 +350,11 @@ mod tests {
             map.update_all(|value| *value += 1);
             for value in model.values_mut() {
                 *value += 1;
+            }
+
+            if random(16) == 0 {
+                map.retain_range(from, last, |key, _| key.is_multiple_of(7));
+                model.retain(|key, _| !(from..=last).contains(key) || key.is_multiple_of(7));
             }
 
             assert_eq!(map.len(), model.len());

@@ -100,7 +100,7 @@ pub(crate) struct Unacked {
     id: StoredId,
     pub(crate) at: EntryKey,
     /// The uncommitted transaction that acknowledged the delivery.
-    pub(crate) transaction: Option<TransactionId>,
+    pub(crate) transaction: Option<Arc<TransactionId>>,
     was_reserved: bool,
     /// The number of bytes that this delivery contributes to `Consumer::buffered_bytes`.
     buffered_bytes: u64,
@@ -621,6 +621,26 @@ impl Consumer {
         was_delivered
     }
 
+    /// Like [`Self::settle`], for the deliveries in `first..=last` that no transaction has acknowledged. Returns their
+    /// queue entries.
+    pub(crate) fn settle_range(&mut self, first: u64, last: u64) -> Vec<EntryKey> {
+        let mut settled =
+            Vec::with_capacity(last.saturating_sub(first).min(self.unacked_count()) as usize + 1);
+        self.unacked.retain_range(first, last, |number, unacked| {
+            if unacked.transaction.is_some() {
+                return true;
+            }
+            self.delivered_unacked -= u64::from(number <= self.delivered_through || unacked.is_delivered);
+            self.buffered_bytes -= unacked.buffered_bytes;
+            settled.push(unacked.at);
+            false
+        });
+        if let Some(tally) = &mut self.tally {
+            tally.remove(settled.len() as u64);
+        }
+        settled
+    }
+
     /// Recalls the prefetched delivery `number`, which the application has not received, and refunds one
     /// credit to the consumer.
     ///
@@ -633,11 +653,28 @@ impl Consumer {
         was_reserved && !self.is_closed
     }
 
-    /// Records that the delivery with sequence number `number` was acknowledged in `transaction`. Pass `None`
-    /// to undo the transacted acknowledgement.
-    pub(crate) fn set_transaction(&mut self, number: u64, transaction: Option<TransactionId>) {
+    /// Records that transaction `id` has acknowledged the deliveries in `first..=last`, and calls `enlist` for each. Skips
+    /// those that are in a transaction already.
+    pub(crate) fn join_transaction(
+        &mut self,
+        first: u64,
+        last: u64,
+        id: &TransactionId,
+        mut enlist: impl FnMut(u64, EntryKey),
+    ) {
+        let id = Arc::new(id.clone());
+        self.unacked.update_range(first, last, |number, unacked| {
+            if unacked.transaction.is_none() {
+                unacked.transaction = Some(Arc::clone(&id));
+                enlist(number, unacked.at);
+            }
+        });
+    }
+
+    /// Undoes [`Self::join_transaction`] for delivery `number`.
+    pub(crate) fn leave_transaction(&mut self, number: u64) {
         if let Some(unacked) = self.unacked.get_mut(number).expected() {
-            unacked.transaction = transaction;
+            unacked.transaction = None;
         }
     }
 }

@@ -60,17 +60,8 @@ impl Machine {
             AckKind::Delivered => self.release_delivered(key, ack.last),
             AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
                 match &ack.transaction {
-                    Some(transaction) => {
-                        self.acknowledge_in_transaction(key, range, transaction);
-                        if matches!(ack.kind, AckKind::Individual)
-                            && let Some(consumer) = self.clients.consumer_mut(key).expected()
-                        {
-                            consumer.mark_delivered(ack.first, ack.last);
-                        }
-                    }
-                    None => self.settle_each(key, range, |machine, at| {
-                        machine.delete(at, RemoveReason::Acknowledged);
-                    }),
+                    Some(transaction) => self.acknowledge_in_transaction(key, ack, transaction),
+                    None => self.delete_acknowledged(key, ack),
                 }
             }
             AckKind::Poison { cause } => self.settle_each(key, range, |machine, at| {
@@ -82,7 +73,7 @@ impl Machine {
             }),
             AckKind::Undeliverable { reason } => {
                 let cause = Cause::failure(Arc::clone(reason));
-                self.for_each_unacked(key, range, Consumer::recall, |machine, _, at| {
+                self.for_each_unacked(key, range, Consumer::recall, |machine, at| {
                     machine.clear_attempt(key, at);
                     machine.unmark(key, at);
                     machine.handle_undeliverable(at, &cause, &machine.redelivery_policy(key, at));
@@ -148,38 +139,42 @@ impl Machine {
         Ok(())
     }
 
-    /// Acknowledges the deliveries in `range` as part of transaction `id`. The message removals are submitted
+    fn delete_acknowledged(&mut self, key: ConsumerKey, ack: &Ack) {
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        for at in consumer.settle_range(ack.first, ack.last) {
+            self.delete(at, RemoveReason::Acknowledged);
+        }
+    }
+
+    /// Acknowledges a range of deliveries as part of transaction `id`. The message removals are submitted
     /// to the store now rather than at commit, so that the commit needs only a small write.
-    fn acknowledge_in_transaction(
-        &mut self,
-        key: ConsumerKey,
-        range: RangeInclusive<u64>,
-        id: &TransactionId,
-    ) {
+    fn acknowledge_in_transaction(&mut self, key: ConsumerKey, ack: &Ack, id: &TransactionId) {
         let transaction_key = transaction_key(key.0, id);
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let Some(transaction) = self.transactions.get_mut(&transaction_key).expected() else { return };
         // The failure of any batch must fail the transaction, so each needs the continuation.
         let on_stored = || OnStored::TransactedAck { transaction: transaction_key.clone() };
         let mut has_open_batch = false;
-        let lock = |consumer: &mut Consumer, number| consumer.set_transaction(number, Some(id.clone()));
-        self.for_each_unacked(key, range, lock, |machine, number, at| {
-            let Some(transaction) = machine.transactions.get_mut(&transaction_key).expected() else { return };
+        consumer.join_transaction(ack.first, ack.last, id, |number, at| {
             transaction.add_ack(TransactedAck { at, delivery: Some((key, number)) });
-            if let Some(entry) =
-                machine.destinations.queue(at.queue).and_then(|it| it.stored_entry(at.position))
+            if let Some(entry) = self.destinations.queue(at.queue).and_then(|it| it.stored_entry(at.position))
             {
-                machine.writes.push(StoreOperation::Remove {
+                self.writes.push(StoreOperation::Remove {
                     stored: entry.message().id(),
                     reason: RemoveReason::Acknowledged,
                     transaction: Some(transaction.enlist_store()),
                 });
-                has_open_batch = !machine.writes.is_last_full();
+                has_open_batch = !self.writes.is_last_full();
                 if !has_open_batch {
-                    machine.writes.on_complete(on_stored());
+                    self.writes.on_complete(on_stored());
                 }
             }
         });
         if has_open_batch {
             self.writes.on_complete(on_stored());
+        }
+        if matches!(ack.kind, AckKind::Individual) {
+            consumer.mark_delivered(ack.first, ack.last);
         }
     }
 
@@ -189,15 +184,15 @@ impl Machine {
         &mut self,
         key: ConsumerKey,
         range: RangeInclusive<u64>,
-        mut handle: impl FnMut(&mut Self, EntryKey),
+        handle: impl FnMut(&mut Self, EntryKey),
     ) {
-        self.for_each_unacked(key, range, Consumer::settle, |machine, _, at| handle(machine, at));
+        self.for_each_unacked(key, range, Consumer::settle, handle);
     }
 
     /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in `range`.
     /// If `update` returns `true`, the message's delivery state is persisted.
     fn update_each(&mut self, key: ConsumerKey, range: RangeInclusive<u64>, update: fn(&mut Entry) -> bool) {
-        let handle = |machine: &mut Self, _, at| {
+        let handle = |machine: &mut Self, at| {
             if machine.destinations.entry_mut(at).is_some_and(update) {
                 machine.store_delivery_state(at);
             }
@@ -212,7 +207,7 @@ impl Machine {
         key: ConsumerKey,
         range: RangeInclusive<u64>,
         update_consumer: impl Fn(&mut Consumer, u64) -> T,
-        mut handle: impl FnMut(&mut Self, u64, EntryKey),
+        mut handle: impl FnMut(&mut Self, EntryKey),
     ) {
         let (mut first, last) = range.into_inner();
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
@@ -220,7 +215,7 @@ impl Machine {
         {
             first = number + 1;
             update_consumer(consumer, number);
-            handle(self, number, at);
+            handle(self, at);
         }
     }
 

@@ -13,7 +13,9 @@ use crate::machine::admission::BlockedSend;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
+use crate::machine::ids::{
+    ConnectionKey, ConsumerKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key,
+};
 use crate::machine::queue::Failure;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -125,8 +127,9 @@ impl Machine {
         for id in self.duplicate_ids.take_keys_of(key) {
             self.resolve_duplicate_id(id, true);
         }
-        for ack in work.acks {
-            self.commit_ack(ack);
+        let consumer_of = |ack: &TransactedAck| ack.delivery.map(|(consumer, _)| consumer);
+        for run in work.acks.chunk_by(|ack, next| consumer_of(ack) == consumer_of(next)) {
+            self.commit_acks(consumer_of(&run[0]), run);
         }
         for send in work.sends.into_vec() {
             self.commit_send(send, work.origin);
@@ -150,13 +153,18 @@ impl Machine {
         }
     }
 
-    fn commit_ack(&mut self, TransactedAck { at, delivery }: TransactedAck) {
-        if let Some(removed) = self.remove_entry(at, RemoveReason::Acknowledged) {
-            removed.entry.release(&mut self.cache);
+    /// Commits a run of acknowledgements by one consumer. Recovered ones have no consumer.
+    fn commit_acks(&mut self, consumer: Option<ConsumerKey>, acks: &[TransactedAck]) {
+        for ack in acks {
+            if let Some(removed) = self.remove_entry(ack.at, RemoveReason::Acknowledged) {
+                removed.entry.release(&mut self.cache);
+            }
         }
-        let Some((key, number)) = delivery else { return };
+        let Some(key) = consumer else { return };
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        consumer.settle(number);
+        for (_, number) in acks.iter().filter_map(|ack| ack.delivery) {
+            consumer.settle(number);
+        }
         self.schedule_consumer(key);
         self.remove_consumer_if_finished(key);
     }
@@ -301,7 +309,7 @@ impl Machine {
             return self.requeue_failed(at, &Failure::without_delay(cause, &policy), None);
         };
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        consumer.set_transaction(number, None);
+        consumer.leave_transaction(number);
         if !consumer.is_closed() {
             // Record the delivery attempt again, because preparing the transaction cleared it from the store.
             return self.attempts.mark_dirty(key);
