@@ -132,15 +132,6 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
         blocks.flat_map(|block| &block.values)
     }
 
-    /// Calls `update` on every value.
-    pub(crate) fn update_all(&mut self, mut update: impl FnMut(&mut V)) {
-        let Some(blocks) = &mut self.blocks else { return };
-        for block in blocks.older.values_mut() {
-            block.values.iter_mut().for_each(&mut update);
-        }
-        blocks.newest.values.iter_mut().for_each(update);
-    }
-
     /// Calls `update` on the keys in `first..=last` and their values, in order. The range may be empty.
     pub(crate) fn update_range(&mut self, first: K, last: K, mut update: impl FnMut(K, &mut V)) {
         self.retain_range(first, last, |key, value| {
@@ -346,10 +337,6 @@ mod tests {
             map.update_range(from, last, |key, value| *value ^= key);
             for (key, value) in model.range_mut(from..=last) {
                 *value ^= *key;
-            }
-            map.update_all(|value| *value += 1);
-            for value in model.values_mut() {
-                *value += 1;
             }
 
             if random(16) == 0 {

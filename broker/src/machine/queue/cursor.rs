@@ -44,10 +44,14 @@ impl Cursor {
 
     /// Returns the position of the next message to examine for dispatch.
     pub(super) fn head(&mut self, backlog: &Backlog) -> Option<Position> {
-        while self.revisits.first().is_some_and(|it| !backlog.is_ready(*it)) {
+        let ahead = self.first_ahead(backlog, Position::MIN);
+        while let Some(&revisit) = self.revisits.first() {
+            if backlog.is_ready(revisit) {
+                return Some(ahead.map_or(revisit, |ahead| ahead.min(revisit)));
+            }
             self.revisits.pop_first();
         }
-        self.revisits.first().copied().into_iter().chain(self.first_ahead(backlog, Position::MIN)).min()
+        ahead
     }
 
     /// Skips the message that [`Cursor::head`] returned.

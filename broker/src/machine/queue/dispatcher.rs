@@ -13,7 +13,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{replace, take};
-use std::ops::Range;
 
 use corriere_core::Selector;
 
@@ -23,7 +22,6 @@ use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
-use crate::machine::sequence_map::SequenceMap;
 
 /// The maximum number of `Lane`s to keep after their last consumer has closed. Some clients open a new
 /// consumer for every receive call. If the new consumer has the same selector, it reuses the lane's cursor
@@ -53,6 +51,7 @@ struct Member {
 
 #[derive(Debug, Default)]
 struct Lane {
+    id: LaneId,
     selector: Option<Selector>,
     cursor: Cursor,
     /// This lane's bit in a `LaneMask`. A message group sets the bit to record that this lane skipped some of
@@ -92,7 +91,9 @@ enum Action {
 pub(crate) struct Dispatcher {
     // The values are boxed because a map allocates room for several of them, and most queues have one consumer.
     members: BTreeMap<ConsumerKey, Box<Member>>,
-    lanes: SequenceMap<LaneId, Box<Lane>>,
+    /// Sorted by id.
+    #[allow(clippy::vec_box, reason = "removing a lane moves all later ones")]
+    lanes: Vec<Box<Lane>>,
     last_lane: LaneId,
     /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least recently used
     /// first.
@@ -125,17 +126,16 @@ impl Dispatcher {
         priority: i8,
         is_exclusive: bool,
     ) {
-        let shared =
-            self.lanes.iter().find(|(_, it)| it.private_to.is_none() && it.selector.as_ref() == selector);
+        let shared = self.lanes.iter().find(|it| it.private_to.is_none() && it.selector.as_ref() == selector);
         let id = match shared {
-            Some((id, _)) => id,
+            Some(lane) => lane.id,
             None => {
-                let used = self.lanes.values().fold(0, |used: LaneMask, lane| used | lane.mask);
+                let used = self.lanes.iter().fold(0, |used: LaneMask, lane| used | lane.mask);
                 let mask = 1 << (used.trailing_ones() % LaneMask::BITS);
                 self.add_lane(Lane { selector: selector.cloned(), mask, ..Lane::default() })
             }
         };
-        if let Some(lane) = self.lanes.get_mut(id).expected() {
+        if let Some(lane) = find_lane_mut(&mut self.lanes, id).expected() {
             lane.members += 1;
         }
         self.unused_lanes.retain(|unused| *unused != id);
@@ -152,8 +152,14 @@ impl Dispatcher {
 
     fn add_lane(&mut self, lane: Lane) -> LaneId {
         self.last_lane += 1;
-        self.lanes.insert(self.last_lane, Box::new(lane));
+        self.lanes.push(Box::new(Lane { id: self.last_lane, ..lane }));
         self.last_lane
+    }
+
+    fn remove_lane(&mut self, id: LaneId) {
+        if let Some(index) = lane_index(&self.lanes, id).expected() {
+            self.lanes.remove(index);
+        }
     }
 
     /// Removes a closed consumer that has settled its messages. Returns `true` if it was the active exclusive
@@ -163,16 +169,16 @@ impl Dispatcher {
         self.stalled.remove(&key);
         let Some(member) = self.members.remove(&key).expected() else { return false };
         if member.lane != member.shared_lane {
-            self.lanes.remove(member.lane);
+            self.remove_lane(member.lane);
         }
-        if let Some(lane) = self.lanes.get_mut(member.shared_lane).expected() {
+        if let Some(lane) = find_lane_mut(&mut self.lanes, member.shared_lane).expected() {
             lane.members -= 1;
             self.unused_lanes.extend((lane.members == 0).then_some(member.shared_lane));
         }
         if self.unused_lanes.len() > MAX_UNUSED_LANES
             && let Some(oldest) = self.unused_lanes.pop_front()
         {
-            self.lanes.remove(oldest);
+            self.remove_lane(oldest);
         }
         let was_active = self.exclusive_consumer() == Some(key);
         self.exclusive.retain(|rank| rank.key != key);
@@ -224,14 +230,14 @@ impl Dispatcher {
         let is_locked_out = self.is_locked_out(key);
         let Some(member) = self.members.get_mut(&key).expected() else { return };
         if member.has_demand
-            && let Some(lane) = self.lanes.get_mut(member.lane).expected()
+            && let Some(lane) = find_lane_mut(&mut self.lanes, member.lane).expected()
         {
             lane.eligible.remove(&member.rank);
         }
         change(member);
         if member.has_demand
             && !is_locked_out
-            && let Some(lane) = self.lanes.get_mut(member.lane).expected()
+            && let Some(lane) = find_lane_mut(&mut self.lanes, member.lane).expected()
         {
             lane.eligible.insert(member.rank);
         }
@@ -264,37 +270,52 @@ impl Dispatcher {
     ) -> Option<(Position, ConsumerKey)> {
         loop {
             if backlog.needs_rescan() {
-                let (rewinds, requeued) = backlog.take_rescan();
-                self.lanes.update_all(|lane| {
-                    let Lane { cursor, mask, .. } = &mut **lane;
-                    rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
-                    requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
-                });
+                self.rescan(backlog);
             }
             let (mut best, mut is_stale) = (None, false);
-            for mut ids in [self.first_lane..LaneId::MAX, 0..self.first_lane] {
-                while !ids.is_empty()
-                    && !work.is_spent()
-                    && let Some(id) = self.next_eligible_lane(&ids)
+            let (first, count) =
+                (self.lanes.partition_point(|lane| lane.id < self.first_lane), self.lanes.len());
+            for turn in first..first + count {
+                if work.is_spent() {
+                    break;
+                }
+                let index = if turn < count { turn } else { turn - count };
+                if self.lanes[index].eligible.is_empty() {
+                    continue;
+                }
+                if let Some(found) = self.seek(index, backlog, max_skips, work, &mut is_stale)
+                    && best.is_none_or(|best: (Position, Rank)| found < best)
                 {
-                    best =
-                        self.seek(id, backlog, max_skips, work, &mut is_stale).into_iter().chain(best).min();
-                    ids.start = id + 1;
-                    if work.is_spent() {
-                        (self.first_lane, self.has_yielded) = (id + 1, true);
-                    }
+                    best = Some(found);
+                }
+                if work.is_spent() {
+                    (self.first_lane, self.has_yielded) = (self.lanes[index].id + 1, true);
                 }
             }
             if !is_stale {
                 return best.map(|(position, rank)| (position, rank.key));
             }
+            self.remove_deserted_lanes();
         }
     }
 
-    /// Returns the first lane in `ids` that has a consumer with credit.
-    fn next_eligible_lane(&self, ids: &Range<LaneId>) -> Option<LaneId> {
-        let mut lanes = self.lanes.iter_from(ids.start).take_while(|(id, _)| *id < ids.end);
-        lanes.find(|(_, lane)| !lane.eligible.is_empty()).map(|(id, _)| id)
+    /// Moves the cursors back to the messages that may have become deliverable.
+    #[cold]
+    fn rescan(&mut self, backlog: &mut Backlog) {
+        let (rewinds, requeued) = backlog.take_rescan();
+        for lane in &mut self.lanes {
+            let Lane { cursor, mask, .. } = &mut **lane;
+            rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
+            requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
+        }
+    }
+
+    /// Removes the private lanes whose consumers have returned to their shared lanes.
+    fn remove_deserted_lanes(&mut self) {
+        self.lanes.retain(|lane| match lane.private_to {
+            Some(key) => self.members.get(&key).is_some_and(|member| member.lane == lane.id),
+            None => true,
+        });
     }
 
     /// Advances a lane's cursor to the first deliverable message, and returns the message's position and
@@ -302,32 +323,31 @@ impl Dispatcher {
     /// caller must search those lanes again.
     fn seek(
         &mut self,
-        id: LaneId,
+        index: usize,
         backlog: &mut Backlog,
         max_skips: usize,
         work: &mut WorkBudget,
         is_stale: &mut bool,
     ) -> Option<(Position, Rank)> {
-        let budget = max_skips.div_ceil(self.lanes.len() - self.unused_lanes.len());
+        let lanes_in_use = self.lanes.len() - self.unused_lanes.len();
         while !work.is_spent() {
             work.charge(VISIT_COST);
-            let lane = self.lanes.get_mut(id)?;
+            let lane = &mut self.lanes[index];
             let Some(position) = lane.cursor.head(backlog) else {
                 (lane.skipped_in_row, lane.skipped_in_scan) = (0, 0);
                 let key = lane.private_to?;
                 self.update(key, |member| member.lane = member.shared_lane);
-                self.lanes.remove(id);
                 *is_stale = true;
                 return None;
             };
-            let action = self.examine(id, position, backlog, work)?;
-            let lane = self.lanes.get_mut(id)?;
+            let action = self.examine(&self.lanes[index], position, backlog, work)?;
+            let lane = &mut self.lanes[index];
             match action {
                 Action::Dispatch(rank) => {
                     lane.skipped_in_row = 0;
                     return Some((position, rank));
                 }
-                Action::Skip(..) if lane.skipped_in_pass >= budget => {
+                Action::Skip(..) if lane.skipped_in_pass * lanes_in_use >= max_skips => {
                     self.has_yielded = true;
                     return None;
                 }
@@ -362,16 +382,16 @@ impl Dispatcher {
         None
     }
 
-    /// Decides what dispatch lane `id` (a group of consumers that scan the queue together) does with the
+    /// Decides what `lane` (a group of consumers that scan the queue together) does with the
     /// ready message at `position`. Returns `None` if the message must be paged in first.
     fn examine(
         &self,
-        id: LaneId,
+        lane: &Lane,
         position: Position,
         backlog: &Backlog,
         work: &mut WorkBudget,
     ) -> Option<Action> {
-        let (lane, entry) = (self.lanes.get(id)?, backlog.get(position)?);
+        let entry = backlog.get(position)?;
         let mut matches = |lane: &Lane| {
             let body = entry.body()?;
             if let Some(selector) = &lane.selector {
@@ -387,10 +407,10 @@ impl Dispatcher {
             Access::Blocked => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {
                 let owner = self.members.get(&key).expected()?;
-                let owners_lane = self.lanes.get(owner.lane).expected()?;
+                let owners_lane = find_lane(&self.lanes, owner.lane).expected()?;
                 if lane.eligible.contains(&owner.rank) {
                     Action::Dispatch(owner.rank)
-                } else if owner.lane == id {
+                } else if owner.lane == lane.id {
                     return Some(Action::Fork(key));
                 } else if owners_lane.selector == lane.selector || matches(owners_lane)? {
                     return Some(skip_group(matches(lane)));
@@ -405,7 +425,9 @@ impl Dispatcher {
     /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the limit on
     /// the number of messages that it may skip in one pass.
     pub(crate) fn end_pass(&mut self) -> bool {
-        self.lanes.update_all(|lane| lane.skipped_in_pass = 0);
+        for lane in &mut self.lanes {
+            lane.skipped_in_pass = 0;
+        }
         take(&mut self.has_yielded)
     }
 
@@ -415,7 +437,7 @@ impl Dispatcher {
         if self.unmatched.is_empty() {
             return Vec::new();
         }
-        let in_use = || self.lanes.values().filter(|lane| lane.members > 0 || lane.private_to.is_some());
+        let in_use = || self.lanes.iter().filter(|lane| lane.members > 0 || lane.private_to.is_some());
         self.unmatched.sort_unstable();
         self.unmatched.dedup();
         self.unmatched.retain(|position| in_use().all(|lane| lane.cursor.has_skipped(*position)));
@@ -433,7 +455,7 @@ impl Dispatcher {
         mut credit: impl FnMut(ConsumerKey) -> u64,
     ) -> Vec<Position> {
         let mut wanted = Vec::new();
-        for (id, lane) in self.lanes.iter().filter(|(_, lane)| !lane.eligible.is_empty()) {
+        for lane in self.lanes.iter().filter(|lane| !lane.eligible.is_empty()) {
             let credit = lane.eligible.iter().flat_map(|rank| 0..credit(rank.key)).take(max_loads).count();
             let next = lane.cursor.remaining(backlog).take(lane.skipped_in_row.clamp(credit, max_loads));
             // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits and starve it.
@@ -442,7 +464,7 @@ impl Dispatcher {
             // No selector is evaluated, because these messages have no body.
             let work = &mut WorkBudget::default();
             let next =
-                next.filter(|it| backlog.needs_load(*it) && self.examine(id, *it, backlog, work).is_none());
+                next.filter(|it| backlog.needs_load(*it) && self.examine(lane, *it, backlog, work).is_none());
             wanted.extend(next.enumerate().map(|(index, position)| (index, lane.skipped_in_row, position)));
         }
         wanted.sort_unstable();
@@ -452,7 +474,7 @@ impl Dispatcher {
     /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has ready messages
     /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
-        let lane: &Lane = self.lanes.get(self.members.get(&key)?.lane)?;
+        let lane = find_lane(&self.lanes, self.members.get(&key)?.lane)?;
         (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some()).then_some(lane)
     }
 
@@ -465,7 +487,7 @@ impl Dispatcher {
     /// Returns whether the selector of every eligible consumer has rejected the message at `position`.
     pub(crate) fn is_unmatched(&self, position: Position) -> bool {
         let members = self.members.iter().filter(|(key, _)| !self.is_locked_out(**key));
-        let mut lanes = members.filter_map(|(_, member)| self.lanes.get(member.lane));
+        let mut lanes = members.filter_map(|(_, member)| find_lane(&self.lanes, member.lane));
         lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
     }
 
@@ -492,4 +514,17 @@ impl Dispatcher {
     pub(crate) fn clear_scheduled(&mut self) {
         self.is_scheduled = false;
     }
+}
+
+fn lane_index(lanes: &[Box<Lane>], id: LaneId) -> Option<usize> {
+    lanes.binary_search_by_key(&id, |lane| lane.id).ok()
+}
+
+fn find_lane(lanes: &[Box<Lane>], id: LaneId) -> Option<&Lane> {
+    Some(&lanes[lane_index(lanes, id)?])
+}
+
+fn find_lane_mut(lanes: &mut [Box<Lane>], id: LaneId) -> Option<&mut Lane> {
+    let index = lane_index(lanes, id)?;
+    Some(&mut lanes[index])
 }
