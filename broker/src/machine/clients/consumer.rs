@@ -26,7 +26,7 @@ use super::dispatch_marks::DispatchMarks;
 use crate::machine::destinations::Destinations;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
-use crate::machine::queue::{Backlog, Entry, Queue};
+use crate::machine::queue::{Backlog, Entry, Outgoing, Queue};
 use crate::machine::sequence_map::SequenceMap;
 use crate::machine::unsettled::Tally;
 use crate::machine::usage::UsageToken;
@@ -83,7 +83,7 @@ pub(crate) struct Consumer {
     /// Counts `unacked` towards the limit of the connection, if it has one.
     pub(super) tally: Option<Tally>,
     /// Whether a message has been dispatched since the broker last released the bodies of all consumers.
-    pub(super) has_new_bodies: bool,
+    pub(crate) has_new_bodies: bool,
     /// The quota charge of a remote consumer, and the size in bytes on which it is based.
     pub(crate) charge: Option<(Charge, usize)>,
 }
@@ -277,22 +277,41 @@ impl Consumer {
 
     /// Returns the number of additional messages that may be dispatched.
     pub(crate) fn credit(&self) -> u64 {
+        self.message_credit().min(self.byte_credit().div_ceil(self.last_size))
+    }
+
+    fn has_credit(&self) -> bool {
+        self.message_credit() > 0 && self.byte_credit() > 0
+    }
+
+    fn message_credit(&self) -> u64 {
         match self.flow {
             Flow::Window { prefetch, extension } => {
                 let window = prefetch.saturating_add(self.delivered_unacked.min(extension));
-                let free_bytes = MAX_PREFETCH_BYTES.saturating_sub(self.buffered_bytes);
-                window.saturating_sub(self.unacked.len() as u64).min(free_bytes.div_ceil(self.last_size))
+                window.saturating_sub(self.unacked.len() as u64)
             }
             Flow::Explicit(credit) => credit.available(),
         }
     }
 
+    fn byte_credit(&self) -> u64 {
+        match self.flow {
+            Flow::Window { .. } => MAX_PREFETCH_BYTES.saturating_sub(self.buffered_bytes),
+            Flow::Explicit(_) => u64::MAX,
+        }
+    }
+
     pub(crate) fn is_window_full(&self) -> bool {
-        matches!(self.flow, Flow::Window { .. }) && self.credit() == 0
+        matches!(self.flow, Flow::Window { .. }) && !self.has_credit()
     }
 
     pub(crate) fn can_receive(&self) -> bool {
-        !self.is_closed && self.credit() > 0
+        !self.is_closed && self.has_credit()
+    }
+
+    /// Returns the consumer's actual demand, which [`Self::sync_dispatchers`] makes known.
+    pub(crate) fn wants_new_messages(&self) -> bool {
+        self.can_receive() && self.reserved.is_empty()
     }
 
     /// Calls `update` on the credit that the client has granted. Does nothing if the consumer uses a prefetch
@@ -337,9 +356,9 @@ impl Consumer {
         destinations: &mut Destinations,
         mut schedule: impl FnMut(&mut Queue),
     ) {
-        let has_demand = self.can_receive() && self.reserved.is_empty();
+        let has_demand = self.wants_new_messages();
         let had_demand = std::mem::replace(&mut self.has_demand, has_demand);
-        self.is_reported_slow &= self.credit() == 0;
+        self.is_reported_slow &= !self.has_credit();
         let is_stalled = !self.is_closed && !self.is_reported_slow && self.is_stalled();
         let was_stalled = std::mem::replace(&mut self.was_stalled, is_stalled);
         if has_demand == had_demand && !is_stalled && !was_stalled {
@@ -384,7 +403,7 @@ impl Consumer {
     fn is_stalled(&self) -> bool {
         self.flow.has_bounded_extension()
             && self.delivered_unacked == self.unacked.len() as u64
-            && self.credit() == 0
+            && !self.has_credit()
     }
 
     /// Returns a slow-consumer event if the consumer is stalled and a message is waiting to be dispatched.
@@ -460,19 +479,19 @@ impl Consumer {
         let at = queue.key().at(position);
         self.last_queue = at.queue;
         let was_reserved = self.reserved.remove(&at);
-        let is_queue_persistent = queue.is_persistent();
-        let (entry, message) = queue.begin_delivery(position, self.key)?;
-        self.last_size = entry.message().size().max(1);
+        let Outgoing { message, attempt, delivery_count, size, is_persistent, .. } =
+            queue.begin_delivery(position, self.key)?;
+        self.last_size = size.max(1);
         self.buffered_bytes += self.last_size;
-        if is_queue_persistent && entry.message().is_persistent() {
-            if entry.delivery_count() == 1 {
-                marks.set(entry.message().id(), true);
+        if is_persistent && queue.is_persistent() {
+            if delivery_count == 1 {
+                marks.set(attempt.stored, true);
             }
             // A redelivery waits too, because the mark of the first delivery may not be recorded yet.
             marks.hold(self.key);
         }
         let unacked = Unacked {
-            id: entry.message().id(),
+            id: attempt.stored,
             at,
             transaction: None,
             was_reserved,
@@ -486,14 +505,14 @@ impl Consumer {
         }
         self.is_reported_slow = false;
         self.update_credit(ExplicitCredit::consume);
-        let attempt = entry.failed_deliveries().saturating_add(1);
-        let is_last_attempt = self.sources.get(&at.queue).is_some_and(|it| it.policy.is_exhausted(attempt));
+        let is_last_attempt =
+            self.sources.get(&at.queue).is_some_and(|it| it.policy.is_exhausted(attempt.delivery));
         Some(Dispatch {
             subscription: self.key.1,
             number: self.last_number,
             epoch: self.epoch,
             message,
-            delivery_count: entry.delivery_count(),
+            delivery_count,
             is_last_attempt,
         })
     }

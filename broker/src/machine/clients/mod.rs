@@ -441,15 +441,12 @@ impl Clients {
         dispatched
     }
 
-    /// Like [`Self::push_delivery`], for a consumer. Unlike a browser, it keeps the message's body in memory.
-    pub(crate) fn push_consumer_delivery(&mut self, key: ConsumerKey, dispatch: Dispatch) {
-        if let Some(consumer) = self.consumers.get_mut(&key).expected()
-            && !consumer.has_new_bodies
-        {
+    /// Records that the consumer `key` has received a message, whose body it keeps in memory.
+    pub(crate) fn note_new_bodies(&mut self, key: ConsumerKey) {
+        if let Some(consumer) = self.consumers.get_mut(&key).expected() {
             consumer.has_new_bodies = true;
             self.with_new_bodies.insert(key);
         }
-        self.push_delivery(key.0, dispatch);
     }
 
     /// Returns the consumers that have received a message since the last call.

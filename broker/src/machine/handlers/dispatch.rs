@@ -16,6 +16,18 @@ use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 
+/// Why a run of dispatches from one queue has ended.
+enum RunEnd {
+    /// No consumer can take a message now.
+    Idle,
+    OutOfBudget,
+    /// This consumer can take no more messages.
+    Saturated(ConsumerKey),
+    Expired(EntryKey),
+    /// This message was already past its redelivery limit when it was recovered.
+    Exhausted(EntryKey),
+}
+
 impl Machine {
     /// Admits blocked sends, dispatches messages and pages out idle messages, until no work remains.
     ///
@@ -91,48 +103,30 @@ impl Machine {
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
             return true;
         }
-        let mut is_complete = true;
-        while let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
-            if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
-                is_complete = false;
-                break;
-            }
-            let max_skips = self.context.limits().skips;
-            let Some((position, key)) = queue.select(max_skips, self.context.budget()) else { break };
-            let Some(consumer) = self.clients.consumer_mut(key).expected() else { break };
-            let Some(entry) = queue.backlog().get(position).expected() else { break };
-            self.context.budget().charge(MESSAGE_COST);
-            if !consumer.has_demand() {
-                consumer.keep_waiting(queue);
-                continue;
-            }
-            if entry.awaits_expiry(self.context.wall()) {
-                if self.destinations.is_being_replaced(queue_key) {
-                    break;
+        let is_complete = loop {
+            match self.dispatch_run(queue_key).expected() {
+                None | Some(RunEnd::Idle) => break true,
+                Some(RunEnd::OutOfBudget) => break false,
+                Some(RunEnd::Saturated(key)) => _ = self.sync_dispatcher(key),
+                Some(RunEnd::Expired(_)) if self.destinations.is_being_replaced(queue_key) => break true,
+                Some(RunEnd::Expired(at)) => self.on_expiry(at),
+                Some(RunEnd::Exhausted(at)) => {
+                    let cause =
+                        Cause::failure("the consumer's process terminated while handling the message");
+                    self.dead_letter(at, &cause);
                 }
-                self.on_expiry(queue_key.at(position));
-                continue;
             }
-            if consumer.policy(queue_key).is_some_and(|policy| entry.was_recovered_exhausted(policy)) {
-                let cause = Cause::failure("the consumer's process terminated while handling the message");
-                self.dead_letter(queue_key.at(position), &cause);
-                continue;
-            }
-            let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
-                break;
-            };
-            consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
-            if consumer.is_connection_full() {
-                self.tasks.push(Task::Evict(key.0));
-            }
-            self.clients.push_consumer_delivery(key, dispatch);
-        }
+        };
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
         if queue.dispatcher_mut().end_pass() || !is_complete {
             self.tasks.push(Task::Dispatch(queue_key));
         }
-        // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out newer matches.
         let unwanted = queue.dispatcher_mut().take_unwanted();
+        let needs_read_ahead = queue.backlog().needs_read_ahead(self.context.limits().loads);
+        if unwanted.is_empty() && !needs_read_ahead && !queue.dispatcher().has_stalled() {
+            return is_complete;
+        }
+        // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out newer matches.
         if self.pager.is_enabled() && queue.is_persistent() {
             for position in unwanted {
                 if self.cache.used() > self.cache.limit() / 4 {
@@ -143,6 +137,45 @@ impl Machine {
         self.read_ahead(queue_key);
         self.report_slow_consumers(queue_key);
         is_complete
+    }
+
+    /// Dispatches a queue's messages until something else has to be done. Returns `None` if the state is inconsistent.
+    fn dispatch_run(&mut self, queue_key: QueueKey) -> Option<RunEnd> {
+        let queue = self.destinations.queue_mut(queue_key)?;
+        let (max_skips, now) = (self.context.limits().skips, self.context.wall());
+        loop {
+            if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
+                return Some(RunEnd::OutOfBudget);
+            }
+            let Some((position, key)) = queue.select(max_skips, self.context.budget()) else {
+                return Some(RunEnd::Idle);
+            };
+            self.context.budget().charge(MESSAGE_COST);
+            let consumer = self.clients.consumer_mut(key)?;
+            if !consumer.has_demand() {
+                consumer.keep_waiting(queue);
+                continue;
+            }
+            let entry = queue.backlog().get(position)?;
+            if entry.awaits_expiry(now) {
+                return Some(RunEnd::Expired(queue_key.at(position)));
+            }
+            if entry.is_recovered() && consumer.policy(queue_key)?.is_exhausted(entry.failed_deliveries()) {
+                return Some(RunEnd::Exhausted(queue_key.at(position)));
+            }
+            let dispatch = consumer.dispatch(queue, position, &mut self.marks)?;
+            let wants_more = consumer.wants_new_messages();
+            if consumer.is_connection_full() {
+                self.tasks.push(Task::Evict(key.0));
+            }
+            if !consumer.has_new_bodies {
+                self.clients.note_new_bodies(key);
+            }
+            self.clients.push_delivery(key.0, dispatch);
+            if !wants_more {
+                return Some(RunEnd::Saturated(key));
+            }
+        }
     }
 
     /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed, paged-out
@@ -182,7 +215,8 @@ impl Machine {
             let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
                 break;
             };
-            self.clients.push_consumer_delivery(key, dispatch);
+            self.clients.note_new_bodies(key);
+            self.clients.push_delivery(key.0, dispatch);
         }
         self.sync_dispatcher(key);
     }

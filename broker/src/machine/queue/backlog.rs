@@ -15,7 +15,7 @@ use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
 use corriere_store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
-use super::entry::{Entry, EntryState};
+use super::entry::{Entry, EntryState, Outgoing};
 use super::groups::{Access, Groups, Skipped};
 use super::last_values::LastValues;
 use super::pages::{MAX_PAGE_SPAN, Pages};
@@ -425,17 +425,45 @@ impl Backlog {
         Some((position, self.remove(position)?))
     }
 
+    /// Marks a message as in flight to `consumer`. Returns `None` if it does not exist or is paged out.
+    pub(super) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
+        let entry = self.entries.get_mut(position)?;
+        let mut outgoing = Outgoing {
+            message: Arc::clone(entry.body()?),
+            attempt: entry.attempt(),
+            delivery_count: entry.delivery_count(),
+            size: entry.message.size(),
+            is_persistent: entry.message.is_persistent(),
+            was_ready: entry.state == EntryState::Ready,
+        };
+        entry.is_recovered = false;
+        entry.is_body_released = false;
+        let previous = replace_state(entry, EntryState::InFlight, &mut self.groups);
+        let (group, not_before) = (entry.group, entry.not_before);
+        self.reindex(position, previous, EntryState::InFlight, not_before);
+        if let Some(group) = group {
+            if outgoing.was_ready {
+                self.groups.assign(group, consumer, position, &outgoing.message);
+            }
+            self.groups.flag_first(group, position, &mut outgoing.message);
+        }
+        Some(outgoing)
+    }
+
     pub(crate) fn set_state(&mut self, position: Position, state: EntryState) {
         let Some(entry) = self.entries.get_mut(position).expected() else { return };
-        let previous_hold = entry.group_hold();
-        let (previous, not_before) = (replace(&mut entry.state, state), entry.not_before);
-        // Add before removing, so that the group is not released in between.
-        if let Some(hold) = entry.group_hold() {
-            self.groups.add_hold(hold);
-        }
-        if let Some(hold) = previous_hold {
-            self.groups.remove_hold(hold);
-        }
+        let (previous, not_before) = (replace_state(entry, state, &mut self.groups), entry.not_before);
+        self.reindex(position, previous, state, not_before);
+    }
+
+    #[inline]
+    fn reindex(
+        &mut self,
+        position: Position,
+        previous: EntryState,
+        state: EntryState,
+        not_before: Timestamp,
+    ) {
         self.unindex(position, previous, not_before);
         self.update_evictable(position);
         match state {
@@ -612,4 +640,19 @@ impl Backlog {
             self.update_evictable(position);
         }
     }
+}
+
+/// Changes the state of `entry` and its hold on its group. Returns the previous state.
+#[inline]
+fn replace_state(entry: &mut Entry, state: EntryState, groups: &mut Groups) -> EntryState {
+    let previous_hold = entry.group_hold();
+    let previous = replace(&mut entry.state, state);
+    // Add before removing, so that the group is not released in between.
+    if let Some(hold) = entry.group_hold() {
+        groups.add_hold(hold);
+    }
+    if let Some(hold) = previous_hold {
+        groups.remove_hold(hold);
+    }
+    previous
 }

@@ -502,6 +502,10 @@ impl Dispatcher {
         if is_stalled { self.stalled.insert(key) } else { self.stalled.remove(&key) }
     }
 
+    pub(crate) fn has_stalled(&self) -> bool {
+        !self.stalled.is_empty()
+    }
+
     pub(crate) fn take_stalled(&mut self) -> BTreeSet<ConsumerKey> {
         take(&mut self.stalled)
     }

@@ -60,6 +60,18 @@ impl<'a> Failure<'a> {
     }
 }
 
+/// What a consumer needs to know about a message that is being dispatched to it.
+#[derive(Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) message: Arc<Message>,
+    pub(crate) attempt: Attempt,
+    pub(crate) delivery_count: u32,
+    pub(crate) size: u64,
+    pub(crate) is_persistent: bool,
+    /// Whether any consumer could have received the message.
+    pub(super) was_ready: bool,
+}
+
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(super) message: Arc<MessageRef>,
@@ -159,11 +171,12 @@ impl Entry {
     /// If this message prevents its message group from being reassigned to another consumer, returns the
     /// group and the reason. Otherwise returns `None`.
     pub(super) fn group_hold(&self) -> Option<(GroupKey, GroupHold)> {
-        self.group.zip(match self.state {
-            EntryState::InFlight | EntryState::Reserved => Some(GroupHold::Unsettled),
-            EntryState::Delayed if !self.is_parked() => Some(GroupHold::Delayed),
+        let group = self.group?;
+        match self.state {
+            EntryState::InFlight | EntryState::Reserved => Some((group, GroupHold::Unsettled)),
+            EntryState::Delayed if !self.is_parked() => Some((group, GroupHold::Delayed)),
             _ => None,
-        })
+        }
     }
 
     /// Returns whether the message is waiting to be dispatched, now or after a delay.
@@ -255,9 +268,9 @@ impl Entry {
         Attempt { stored: self.message.id(), delivery: self.failed_deliveries.saturating_add(1) }
     }
 
-    /// Returns whether the message was already past its redelivery limit when it was recovered.
-    pub(crate) fn was_recovered_exhausted(&self, policy: &RedeliveryPolicy) -> bool {
-        self.is_recovered && policy.is_exhausted(self.failed_deliveries)
+    /// Returns whether the message was recovered from the store and has not been dispatched since.
+    pub(crate) fn is_recovered(&self) -> bool {
+        self.is_recovered
     }
 
     pub(crate) fn count_failure(&mut self) {

@@ -22,7 +22,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
-use corriere_core::{Destination, Message, Timestamp};
+use corriere_core::{Destination, Timestamp};
 
 pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
@@ -30,7 +30,7 @@ pub(crate) use backlog::Backlog;
 pub use backlog::BrowseCursor;
 pub use browsed::BrowsedMessage;
 pub(crate) use dispatcher::Dispatcher;
-pub(crate) use entry::{Entry, EntryState, Failure};
+pub(crate) use entry::{Entry, EntryState, Failure, Outgoing};
 pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
@@ -535,32 +535,17 @@ impl Queue {
         selected
     }
 
-    /// Marks a message as in flight to `consumer`. Returns its entry and the message to deliver.
+    /// Marks a message as in flight to `consumer`.
     ///
     /// If the message was reserved for redelivery to this consumer, the round-robin order and the owner of
     /// the message group stay unchanged.
-    pub(crate) fn begin_delivery(
-        &mut self,
-        position: Position,
-        consumer: ConsumerKey,
-    ) -> Option<(&Entry, Arc<Message>)> {
-        let entry = self.backlog.get_mut(position)?;
-        let (mut message, group) = (Arc::clone(entry.body()?), entry.group);
-        let was_ready = entry.state == EntryState::Ready;
-        entry.is_recovered = false;
-        entry.is_body_released = false;
-        self.stats.redelivered += u64::from(entry.delivery_count() > 1);
-        self.backlog.set_state(position, EntryState::InFlight);
-        if was_ready {
+    pub(crate) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
+        let outgoing = self.backlog.begin_delivery(position, consumer)?;
+        self.stats.redelivered += u64::from(outgoing.delivery_count > 1);
+        if outgoing.was_ready {
             self.dispatcher.rotate(consumer);
         }
-        if let Some(group) = group {
-            if was_ready {
-                self.backlog.groups.assign(group, consumer, position, &message);
-            }
-            self.backlog.groups.flag_first(group, position, &mut message);
-        }
-        Some((self.backlog.get(position)?, message))
+        Some(outgoing)
     }
 
     /// Removes a message and increments the counter for `reason`.
