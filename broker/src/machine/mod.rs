@@ -48,4 +48,5 @@ pub(crate) use mailboxes::common_topic as mailbox_topic;
 pub(crate) use queue::AgeProbe;
 pub use queue::{BrowseCursor, BrowsedMessage};
 pub(crate) use scheduler::{JobCandidate, job, time_zone};
+pub(crate) use sequence_map::SequenceMap;
 pub use state::Machine;

@@ -5,7 +5,6 @@
 //! - The broker responds to a command once the command's own changes are stored. A command may also unblock
 //!   other work, such as another connection's commit, but the response does not wait for that work.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
 use corriere_core::collections::LookupMap;
@@ -16,6 +15,7 @@ use super::budget::StepLimits;
 use super::errors::Expected;
 use super::ids::{BatchId, RequestId};
 use super::io::Batch;
+use super::sequence_map::SequenceMap;
 
 /// An action to run when a store batch completes.
 pub(crate) trait Continuation {
@@ -71,7 +71,8 @@ pub(crate) struct StoreWrites<C> {
     max_operations: usize,
     /// The batches that are submitted after `batches`. Most move or copy one message.
     transfers: Vec<Unsubmitted<C>>,
-    in_flight: BTreeMap<BatchId, Waiters<C>>,
+    /// The submitted batches, by id.
+    in_flight: SequenceMap<u64, Waiters<C>>,
     appends_in_flight: usize,
     /// For each request that is waiting for the store: the number of its incomplete batches, and the first
     /// error so far.
@@ -86,7 +87,7 @@ impl<C: Continuation> StoreWrites<C> {
             is_last_open: false,
             max_operations: StepLimits::default().batch_operations,
             transfers: Vec::new(),
-            in_flight: BTreeMap::new(),
+            in_flight: SequenceMap::default(),
             appends_in_flight: 0,
             requests: LookupMap::new(),
             last_id: 0,
@@ -112,7 +113,7 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Returns whether `batch` and all earlier batches have completed.
     pub(crate) fn is_complete_through(&self, batch: BatchId) -> bool {
-        self.in_flight.first_key_value().is_none_or(|(oldest, _)| *oldest > batch)
+        self.in_flight.next_key(0).is_none_or(|oldest| oldest > batch.0)
     }
 
     pub(crate) fn has_appends_in_flight(&self) -> bool {
@@ -187,9 +188,10 @@ impl<C: Continuation> StoreWrites<C> {
 
     /// Attaches `continuation` to the in-flight batch that already has a continuation matching `predicate`.
     pub(crate) fn join(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
-        let mut lists = self.in_flight.values_mut().map(|waiters| &mut waiters.continuations);
-        if let Some(list) = lists.find(|list| list.iter().any(&predicate)).expected() {
-            list.push(continuation);
+        let found =
+            self.in_flight.iter().find(|(_, it)| it.continuations.iter().any(&predicate)).map(|(id, _)| id);
+        if let Some(waiters) = found.and_then(|id| self.in_flight.get_mut(id)).expected() {
+            waiters.continuations.push(continuation);
         }
     }
 
@@ -264,7 +266,7 @@ impl<C: Continuation> StoreWrites<C> {
             }
             self.last_id += 1;
             let id = BatchId(self.last_id);
-            self.in_flight.insert(id, waiters);
+            self.in_flight.insert(id.0, waiters);
             output.push(Batch { id, operations, is_awaited });
         }
     }
@@ -272,7 +274,7 @@ impl<C: Continuation> StoreWrites<C> {
     /// Stops tracking a batch that the store has completed. Returns the continuations and the request that
     /// were waiting for the batch, or `None` if the batch is not in flight.
     pub(crate) fn complete(&mut self, batch: BatchId) -> Option<Waiters<C>> {
-        let waiters = self.in_flight.remove(&batch)?;
+        let waiters = self.in_flight.remove(batch.0)?;
         self.appends_in_flight -= usize::from(waiters.continuations.first().is_some_and(C::is_append));
         Some(waiters)
     }

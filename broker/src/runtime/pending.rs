@@ -1,14 +1,13 @@
 //! The commands that the broker has not answered yet.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use corriere_core::provider::{Command, Confirmer, ProviderError, Receipt};
 use corriere_core::{MessageId, Timestamp};
 
 use super::recorder::Follows;
-use crate::machine::{ConnectionKey, RequestId};
+use crate::machine::{ConnectionKey, RequestId, SequenceMap};
 
 /// Never complete or drop a confirmer while holding the broker lock, because doing so calls a waker, which can run
 /// arbitrary code.
@@ -23,7 +22,8 @@ pub(super) struct PendingCommand {
 
 #[derive(Debug, Default)]
 pub(super) struct PendingCommands {
-    commands: BTreeMap<RequestId, PendingCommand>,
+    /// Keyed by request id.
+    commands: SequenceMap<u64, PendingCommand>,
     send_timeout: Duration,
     /// The deadlines of the pending sends, during a store outage only. The state machine times out the sends that
     /// it has blocked, but not those that it has passed to the store.
@@ -53,20 +53,22 @@ impl PendingCommands {
             send = Some((deadline, id.clone()));
         }
         let ((confirmer, receipt), follows) = (Receipt::pending(), Follows::response_to(command));
-        self.commands.insert(request, PendingCommand { connection, follows, confirmer, send });
+        self.commands.insert(request.0, PendingCommand { connection, follows, confirmer, send });
         receipt
     }
 
     /// Adds a command whose response follows no delivery, and which the state machine times out itself.
     pub(super) fn insert_blocked(&mut self, connection: ConnectionKey, request: RequestId) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
-        self.commands
-            .insert(request, PendingCommand { connection, follows: Follows::Nothing, confirmer, send: None });
+        self.commands.insert(
+            request.0,
+            PendingCommand { connection, follows: Follows::Nothing, confirmer, send: None },
+        );
         receipt
     }
 
     pub(super) fn remove(&mut self, request: RequestId) -> Option<PendingCommand> {
-        let command = self.commands.remove(&request)?;
+        let command = self.commands.remove(request.0)?;
         if let (Some(deadlines), Some((deadline, _))) = (&mut self.deadlines, &command.send) {
             deadlines.remove(&(*deadline, request));
         }
@@ -74,18 +76,23 @@ impl PendingCommands {
     }
 
     pub(super) fn remove_connection(&mut self, connection: ConnectionKey) -> Vec<Confirmer> {
-        let requests = self.commands.iter().filter(|(_, it)| it.connection == connection).map(|(id, _)| *id);
-        let requests: Vec<_> = requests.collect();
-        requests.into_iter().filter_map(|request| Some(self.remove(request)?.confirmer)).collect()
+        self.remove_matching(|command| command.connection == connection)
     }
 
     pub(super) fn remove_all(&mut self) -> Vec<Confirmer> {
         self.deadlines = None;
-        take(&mut self.commands).into_values().map(|command| command.confirmer).collect()
+        self.remove_matching(|_| true)
+    }
+
+    fn remove_matching(&mut self, matches: impl Fn(&PendingCommand) -> bool) -> Vec<Confirmer> {
+        let requests: Vec<_> =
+            self.commands.iter().filter(|(_, it)| matches(it)).map(|(id, _)| RequestId(id)).collect();
+        requests.into_iter().filter_map(|request| Some(self.remove(request)?.confirmer)).collect()
     }
 
     pub(super) fn begin_outage(&mut self) {
-        let sends = self.commands.iter().filter_map(|(request, it)| Some((it.send.as_ref()?.0, *request)));
+        let sends =
+            self.commands.iter().filter_map(|(request, it)| Some((it.send.as_ref()?.0, RequestId(request))));
         self.deadlines = Some(sends.collect());
     }
 
