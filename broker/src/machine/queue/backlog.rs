@@ -367,21 +367,22 @@ impl Backlog {
     /// Frees the collections of a backlog that has no messages. If the queue has consumers, room for a few
     /// entries remains, because such a queue is typically empty after every message.
     pub(super) fn shrink(&mut self, has_consumers: bool) {
-        if !has_consumers {
-            self.entries.clear();
-            self.ready.clear();
+        self.dead_letter_loads = VecDeque::new();
+        self.requeued = Vec::new();
+        if let Some(index) = &mut self.last_values {
+            index.clear();
         }
+        if has_consumers {
+            return;
+        }
+        self.entries.clear();
+        self.ready.clear();
         self.reserved.clear();
         self.scheduled.clear();
         self.due_jobs.clear();
         self.dead_letter_causes.clear();
-        self.dead_letter_loads = VecDeque::new();
-        self.requeued = Vec::new();
         if let Some(evictable) = &mut self.evictable {
             evictable.clear();
-        }
-        if let Some(index) = &mut self.last_values {
-            index.clear();
         }
         self.groups.shrink();
         self.pages.shrink();

@@ -204,6 +204,10 @@ impl Dispatcher {
         self.members.keys().copied()
     }
 
+    pub(super) fn has_consumers(&self) -> bool {
+        !self.members.is_empty()
+    }
+
     pub(super) fn exclusive_consumer(&self) -> Option<ConsumerKey> {
         self.exclusive.first().map(|rank| rank.key)
     }

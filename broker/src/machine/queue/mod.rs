@@ -572,7 +572,7 @@ impl Queue {
     pub(crate) fn shrink_if_empty(&mut self) {
         if self.backlog.len() == 0 {
             self.backlog_bytes = [0; 2];
-            let has_consumers = self.dispatcher.consumers().next().is_some();
+            let has_consumers = self.dispatcher.has_consumers();
             self.backlog.shrink(has_consumers);
             self.dispatcher.shrink();
             match &mut self.arrivals {
