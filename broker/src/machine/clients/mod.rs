@@ -6,15 +6,15 @@ mod credit;
 pub(super) mod dispatch_marks;
 mod traffic;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use corriere_core::collections::LookupMap;
+use corriere_core::collections::{LookupMap, reduced_capacity};
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::time::Moment;
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
-use hashlink::LinkedHashMap;
+use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 pub(crate) use browser::{BrowseStep, Browser};
 pub(crate) use consumer::{Consumer, Unacked};
@@ -34,7 +34,8 @@ pub(crate) struct Clients {
     /// Each listener has its own connection, so every delivery looks one up among possibly thousands.
     connections: LinkedHashMap<ConnectionKey, Connection>,
     sessions: BTreeMap<(ConnectionKey, SessionId), Session>,
-    producers: LookupMap<ProducerKey, SessionId>,
+    /// Every send looks its producer up, so this map has a faster hash function than a [`LookupMap`].
+    producers: HashMap<ProducerKey, SessionId, DefaultHashBuilder>,
     consumers: LinkedHashMap<ConsumerKey, Consumer>,
     browsers: LookupMap<ConsumerKey, Browser>,
     /// The queue on which each browser was opened, so that a deleted queue finds its own.
@@ -246,7 +247,7 @@ impl Clients {
     pub(crate) fn close_session(&mut self, key: ConnectionKey, id: SessionId) -> Vec<ConsumerKey> {
         let session = self.sessions.remove(&(key, id)).expected().unwrap_or_default();
         for (producer, _) in session.producers {
-            self.producers.remove(&(key, producer));
+            self.remove_producer((key, producer));
         }
         let consumers = session.consumers.into_iter().map(|consumer| (key, consumer));
         consumers.filter(|consumer| !self.close_browser(*consumer)).collect()
@@ -268,9 +269,17 @@ impl Clients {
     }
 
     pub(crate) fn close_producer(&mut self, key: ProducerKey) -> Result<(), ProviderError> {
-        let session = self.producers.remove(&key).ok_or_else(|| not_found("producer", key.1))?;
+        let session = self.remove_producer(key).ok_or_else(|| not_found("producer", key.1))?;
         self.session(key.0, session)?.producers.remove(&key.1);
         Ok(())
+    }
+
+    fn remove_producer(&mut self, key: ProducerKey) -> Option<SessionId> {
+        let session = self.producers.remove(&key)?;
+        if let Some(capacity) = reduced_capacity(self.producers.len(), self.producers.capacity()) {
+            self.producers.shrink_to(capacity);
+        }
+        Some(session)
     }
 
     /// Returns whether any consumer in a producer's session has unsettled deliveries.
