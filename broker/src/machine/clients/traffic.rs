@@ -2,6 +2,8 @@
 //!
 //! Sends are counted by connection, because a producer need not have a destination and may last for only one message.
 
+use std::hash::BuildHasher;
+
 use corriere_core::provider::RemotePeer;
 use corriere_core::{Destination, Timestamp};
 use hashlink::LinkedHashMap;
@@ -21,24 +23,36 @@ const MAX_CLOSED_SENDERS: usize = 128;
 pub(super) struct Traffic {
     pub(super) sent: MessageCounter,
     pub(super) dispatched: MessageCounter,
-    destinations: Vec<(Destination, MessageCounter)>,
+    destinations: Vec<Sends>,
+}
+
+/// A connection's sends to one destination.
+#[derive(Debug)]
+struct Sends {
+    /// The hash of the destination's name, which saves comparing the names of the others.
+    hash: u64,
+    destination: Destination,
+    counter: MessageCounter,
 }
 
 impl Traffic {
-    fn count_send_to(&mut self, destination: &Destination, now: Timestamp) {
-        if let Some((_, counter)) = self.destinations.iter_mut().find(|(known, _)| known == destination) {
-            return counter.add(1, now);
+    fn count_send_to(&mut self, destination: &Destination, hasher: &impl BuildHasher, now: Timestamp) {
+        let hash = hasher.hash_one(destination.name());
+        if let Some(known) =
+            self.destinations.iter_mut().find(|it| it.hash == hash && it.destination == *destination)
+        {
+            return known.counter.add(1, now);
         }
-        let mut counter = MessageCounter::default();
-        counter.add(1, now);
+        let mut new = Sends { hash, destination: destination.clone(), counter: MessageCounter::default() };
+        new.counter.add(1, now);
         if self.destinations.len() < MAX_DESTINATIONS {
             // Most connections have one destination.
             self.destinations.reserve_exact(1);
-            self.destinations.push((destination.clone(), counter));
+            self.destinations.push(new);
         } else if let Some(quietest) =
-            self.destinations.iter_mut().min_by_key(|(_, it)| (it.recent(now), it.total()))
+            self.destinations.iter_mut().min_by_key(|it| (it.counter.recent(now), it.counter.total()))
         {
-            *quietest = (destination.clone(), counter);
+            *quietest = new;
         }
     }
 }
@@ -49,7 +63,7 @@ pub(super) struct ClosedSenders(LinkedHashMap<Sender, MessageCounter>);
 
 impl ClosedSenders {
     pub(super) fn add(&mut self, peer: Option<&RemotePeer>, traffic: Traffic) {
-        for (destination, mut counter) in traffic.destinations {
+        for Sends { destination, mut counter, .. } in traffic.destinations {
             if destination.is_temporary() {
                 continue;
             }
@@ -68,11 +82,12 @@ impl Clients {
         let Some(connection) = self.connections.get_mut(&key).expected() else { return };
         let Some(destination) = to.expected() else { return };
         connection.traffic.sent.add(1, now);
+        let hasher = self.producers.hasher();
         if !destination.is_composite() {
-            return connection.traffic.count_send_to(destination, now);
+            return connection.traffic.count_send_to(destination, hasher, now);
         }
         for member in destination.members() {
-            connection.traffic.count_send_to(&member, now);
+            connection.traffic.count_send_to(&member, hasher, now);
         }
     }
 
@@ -81,7 +96,7 @@ impl Clients {
         let is_wanted = |destination: &Destination| only.is_none_or(|only| only == destination);
         let mut senders = Vec::new();
         for (key, connection) in &self.connections {
-            for (destination, counter) in &connection.traffic.destinations {
+            for Sends { destination, counter, .. } in &connection.traffic.destinations {
                 if is_wanted(destination) {
                     senders.push((
                         sender(Some(key.0), connection.peer.as_deref(), destination.clone()),
