@@ -109,4 +109,14 @@ impl Continuation for OnStored {
                 | Self::Replay(_)
         )
     }
+
+    fn continues(&self, previous: &Self) -> bool {
+        match (self, previous) {
+            (
+                Self::TransactedSend { transaction, .. },
+                Self::TransactedSend { transaction: previous, .. },
+            ) => transaction == previous,
+            _ => false,
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Collects store operations into batches, and tracks the continuations to run when each batch completes.
 //!
 //! - An operation that a full store could reject gets its own batch, so that a rejection does not affect
-//!   other operations.
+//!   other operations. Consecutive sends of one transaction share a batch, because they fail together anyway.
 //! - The broker responds to a command once the command's own changes are stored. A command may also unblock
 //!   other work, such as another connection's commit, but the response does not wait for that work.
 
@@ -17,6 +17,9 @@ use super::ids::{BatchId, RequestId};
 use super::io::Batch;
 use super::sequence_map::SequenceMap;
 
+/// The most bytes of messages in a batch that several sends share.
+const MAX_RUN_BYTES: usize = 32 * 1024;
+
 /// An action to run when a store batch completes.
 pub(crate) trait Continuation {
     /// Returns `true` if this continuation responds to a specific request when its batch completes. In that
@@ -27,6 +30,9 @@ pub(crate) trait Continuation {
     /// Returns `true` if this continuation's batch appends messages to the store. The broker tracks appends
     /// because it must wait for all in-flight appends before it tells a previously full store to resume.
     fn is_append(&self) -> bool;
+
+    /// Returns `true` if both continuations belong to sends of the same transaction.
+    fn continues(&self, previous: &Self) -> bool;
 }
 
 /// The work that is waiting for a store batch to complete: follow-up actions and, optionally, the response to
@@ -36,6 +42,15 @@ pub(crate) struct Waiters<C> {
     pub(crate) continuations: Vec<C>,
     /// The request whose response is deferred until the batch completes.
     pub(crate) request: Option<RequestId>,
+}
+
+impl<C: Continuation> Waiters<C> {
+    fn continues(&self, previous: &Self) -> bool {
+        match (self.continuations.first(), previous.continuations.first()) {
+            (Some(this), Some(previous)) => this.continues(previous),
+            _ => false,
+        }
+    }
 }
 
 type Unsubmitted<C> = (Vec<StoreOperation>, Waiters<C>);
@@ -78,6 +93,8 @@ pub(crate) struct StoreWrites<C> {
     /// error so far.
     requests: LookupMap<RequestId, (usize, Option<ProviderError>)>,
     last_id: u64,
+    /// The bytes of the messages that the batch `last_id` appends.
+    last_bytes: usize,
 }
 
 impl<C: Continuation> StoreWrites<C> {
@@ -91,6 +108,7 @@ impl<C: Continuation> StoreWrites<C> {
             appends_in_flight: 0,
             requests: LookupMap::new(),
             last_id: 0,
+            last_bytes: 0,
         }
     }
 
@@ -245,7 +263,7 @@ impl<C: Continuation> StoreWrites<C> {
     }
 
     /// Moves the recorded batches to `output`. Adjacent batches are merged if they contain only removals and
-    /// have no waiters.
+    /// have no waiters, or if they are sends of one transaction.
     pub(crate) fn submit(&mut self, output: &mut Vec<Batch>) {
         if self.batches.is_empty() && self.transfers.is_empty() {
             return;
@@ -253,7 +271,6 @@ impl<C: Continuation> StoreWrites<C> {
         let is_removal =
             |operation: &_| matches!(operation, StoreOperation::Remove { transaction: None, .. });
         for (operations, waiters) in self.batches.drain(..).chain(take(&mut self.transfers)) {
-            self.appends_in_flight += usize::from(waiters.continuations.first().is_some_and(C::is_append));
             let is_awaited = waiters.request.is_some() || !waiters.continuations.is_empty();
             if !is_awaited
                 && let Some(last) = output.last_mut()
@@ -264,6 +281,20 @@ impl<C: Continuation> StoreWrites<C> {
                 last.operations.extend(operations);
                 continue;
             }
+            let bytes = appended_bytes(&operations);
+            if let Some(last) = output.last_mut()
+                && last.operations.len() < self.max_operations
+                && self.last_bytes + bytes <= MAX_RUN_BYTES
+                && let Some(run) = self.in_flight.get_mut(last.id.0)
+                && waiters.continues(run)
+            {
+                last.operations.extend(operations);
+                run.continuations.extend(waiters.continuations);
+                self.last_bytes += bytes;
+                continue;
+            }
+            self.appends_in_flight += usize::from(waiters.continuations.first().is_some_and(C::is_append));
+            self.last_bytes = bytes;
             self.last_id += 1;
             let id = BatchId(self.last_id);
             self.in_flight.insert(id.0, waiters);
@@ -294,4 +325,12 @@ impl<C: Continuation> StoreWrites<C> {
         }
         self.requests.remove(&request).map(|(_, error)| error.map_or(Ok(()), Err))
     }
+}
+
+fn appended_bytes(operations: &[StoreOperation]) -> usize {
+    let size = |operation: &StoreOperation| match operation {
+        StoreOperation::Append { message, .. } => message.size(),
+        _ => 0,
+    };
+    operations.iter().map(size).sum()
 }

@@ -127,6 +127,22 @@ impl Outcome {
     }
 }
 
+#[test]
+fn consecutive_sends_of_one_transaction_share_a_store_batch() {
+    let mut fixture = Fixture::new();
+    let connection = fixture.consumers[0].connection;
+    let sends = [Some(1), Some(1), Some(1), Some(2), None, None, Some(1)]
+        .map(|transaction| Request::Send { is_persistent: true, transaction });
+    let mut inputs = Vec::new();
+    for (request, number) in [Request::Begin(1), Request::Begin(2)].iter().chain(&sends).zip(1..) {
+        let command = fixture.command(request, &Arc::new(message(&queue("orders"), number)));
+        inputs.push(Input::Command { connection, request_id: RequestId::ONE_WAY, command });
+    }
+    let effects = fixture.harness.machine.step_all(fixture.harness.now, inputs);
+    let sizes: Vec<_> = effects.store.iter().map(|batch| batch.operations.len()).collect();
+    assert_eq!(sizes, [3, 1, 1, 1, 1]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
