@@ -225,8 +225,10 @@ fn bulk_period(run: &Run) -> Duration {
 
 /// Uses one connection until the client crashes or fails.
 async fn produce(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random: &mut Random) -> Result<()> {
+    let login = run.logins.acquire().await?;
     let mut sender =
         timeout(STALL_LIMIT, Box::pin(lane.sender(&run.endpoints))).await.context("connect")??;
+    drop(login);
     // A saga takes several messages and database transactions.
     let cost = if lane.route == Route::Saga { 6 } else { u64::from(lane.parts()) };
     let may_roll_back = lane.route == Route::Transacted && lane.manner != Manner::Bulk;
@@ -252,8 +254,10 @@ async fn produce(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random:
 
 /// Uses one connection until the client crashes or fails.
 async fn consume(run: &Run, lane: &'static Lane, ledger: &Mutex<Ledger>, random: &mut Random) -> Result<()> {
+    let login = run.logins.acquire().await?;
     let mut receiver =
         timeout(STALL_LIMIT, Box::pin(lane.receiver(&run.endpoints))).await.context("subscribe")??;
+    drop(login);
     ledger.lock().unwrap().has_subscribed = true;
     loop {
         let input = timeout(STALL_LIMIT, receiver.receive()).await.context("receive")??;

@@ -33,6 +33,7 @@ use std::{env, fs};
 
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::random::{Random, env_u64};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -48,6 +49,8 @@ const STALL_LIMIT: Duration = Duration::from_secs(300);
 const SHARE_WITH_KILLS: f64 = 0.55;
 /// The run has one kill for each such period, and at least one.
 const SECONDS_PER_KILL: u64 = 300;
+/// On a busy machine, the password checks of all clients at once would outlast their handshake timeouts.
+const CONCURRENT_LOGINS: usize = 4;
 const MAXIMUM_PRINTED_VIOLATIONS: u64 = 1_000;
 
 /// The state that all clients share.
@@ -57,6 +60,7 @@ struct Run {
     /// In messages per second.
     minimum_rate: u64,
     endpoints: Endpoints,
+    logins: Semaphore,
     /// Incremented before each kill and after each start, so it is odd while the broker is down.
     epoch: AtomicU64,
     /// The ledger of each of [`LANES`].
@@ -147,6 +151,7 @@ async fn mixed_load_loses_nothing_and_leaks_nothing() {
         length,
         minimum_rate: env_u64("CORRIERE_SOAK_RATE").unwrap_or(0),
         endpoints,
+        logins: Semaphore::new(CONCURRENT_LOGINS),
         epoch: AtomicU64::new(0),
         ledgers: LANES
             .iter()

@@ -12,11 +12,10 @@ use corriere_tests::client_helpers::queue;
 
 use super::lanes::{Lane, Receiver, Route, Sender};
 use super::ledger::Batch;
-use super::server::{Endpoints, PASSWORD, PATIENT_HANDSHAKE};
+use super::server::{Endpoints, PASSWORD};
 
 pub(super) fn factory(endpoints: &Endpoints, user: &str) -> ConnectionFactory {
-    let (port, ca) = (endpoints.openwire, endpoints.certificates.path("ca"));
-    let url = format!("ssl://127.0.0.1:{port}?tls.ca={ca}&{PATIENT_HANDSHAKE}");
+    let url = format!("ssl://127.0.0.1:{}?tls.ca={}", endpoints.openwire, endpoints.certificates.path("ca"));
     ConnectionFactory::from_url(&url).unwrap().with_credentials(user, PASSWORD)
 }
 

@@ -22,8 +22,6 @@ use super::lanes::LANES;
 
 /// The password of every user.
 pub(super) const PASSWORD: &str = "secret";
-/// All clients log in at once after a kill, and their password checks are slow on a busy machine.
-pub(super) const PATIENT_HANDSHAKE: &str = "wireFormat.maxInactivityDurationInitalDelay=120000";
 /// How long a member stays down. The others hold an election at once if they find its port closed.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
@@ -81,7 +79,7 @@ impl Endpoints {
         let mut text = format!(
             "[broker]
             listen = [
-                'ssl://127.0.0.1:{openwire}?{PATIENT_HANDSHAKE}',
+                'ssl://127.0.0.1:{openwire}',
                 'udp://127.0.0.1:{udp}',
                 'stomp+ssl://127.0.0.1:{stomp}',
                 'wss://127.0.0.1:{websocket}',
