@@ -26,25 +26,29 @@ impl Cursor {
         let mut from = Position::MIN;
         std::iter::from_fn(move || {
             let revisit = self.revisits.range(from..).copied().find(|it| backlog.is_ready(*it));
-            let position = revisit.into_iter().chain(self.first_ahead(backlog, from)).min()?;
+            let position =
+                revisit.into_iter().chain(self.first_ahead(backlog, backlog.next_ready(from))).min()?;
             from = position.successor();
             Some(position)
         })
     }
 
-    fn first_ahead(&self, backlog: &Backlog, mut from: Position) -> Option<Position> {
+    /// Returns the first ready message that the cursor has not passed, starting with the ready message `first`.
+    #[inline]
+    fn first_ahead(&self, backlog: &Backlog, first: Option<Position>) -> Option<Position> {
+        let mut position = first?;
         loop {
-            let position = backlog.next_ready(from)?;
-            from = position.with_sequence(self.next[position.band()]);
-            if position >= from {
+            let resume = position.with_sequence(self.next[position.band()]);
+            if position >= resume {
                 return Some(position);
             }
+            position = backlog.next_ready(resume)?;
         }
     }
 
-    /// Returns the position of the next message to examine for dispatch.
-    pub(super) fn head(&mut self, backlog: &Backlog) -> Option<Position> {
-        let ahead = self.first_ahead(backlog, Position::MIN);
+    /// Returns the position of the next message to examine for dispatch, given [`Backlog::first_ready`].
+    pub(super) fn head(&mut self, backlog: &Backlog, first_ready: Option<Position>) -> Option<Position> {
+        let ahead = self.first_ahead(backlog, first_ready);
         while let Some(&revisit) = self.revisits.first() {
             if backlog.is_ready(revisit) {
                 return Some(ahead.map_or(revisit, |ahead| ahead.min(revisit)));

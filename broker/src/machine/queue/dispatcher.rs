@@ -272,6 +272,7 @@ impl Dispatcher {
         max_skips: usize,
         work: &mut WorkBudget,
     ) -> Option<(Position, ConsumerKey)> {
+        let first_ready = backlog.first_ready();
         loop {
             if backlog.needs_rescan() {
                 self.rescan(backlog);
@@ -287,7 +288,7 @@ impl Dispatcher {
                 if self.lanes[index].eligible.is_empty() {
                     continue;
                 }
-                if let Some(found) = self.seek(index, backlog, max_skips, work, &mut is_stale)
+                if let Some(found) = self.seek(index, backlog, first_ready, max_skips, work, &mut is_stale)
                     && best.is_none_or(|best: (Position, Rank)| found < best)
                 {
                     best = Some(found);
@@ -329,6 +330,7 @@ impl Dispatcher {
         &mut self,
         index: usize,
         backlog: &mut Backlog,
+        first_ready: Option<Position>,
         max_skips: usize,
         work: &mut WorkBudget,
         is_stale: &mut bool,
@@ -337,7 +339,7 @@ impl Dispatcher {
         while !work.is_spent() {
             work.charge(VISIT_COST);
             let lane = &mut self.lanes[index];
-            let Some(position) = lane.cursor.head(backlog) else {
+            let Some(position) = lane.cursor.head(backlog, first_ready) else {
                 (lane.skipped_in_row, lane.skipped_in_scan) = (0, 0);
                 let key = lane.private_to?;
                 self.update(key, |member| member.lane = member.shared_lane);
@@ -362,6 +364,7 @@ impl Dispatcher {
                     lane.skipped_in_scan += 1;
                     match group {
                         Some(group) => backlog.groups.skip(group, position, lane.mask),
+                        None if self.unmatched.last() == Some(&position) => {}
                         None => self.unmatched.push(position),
                     }
                 }
