@@ -149,13 +149,6 @@ impl Exporter {
         if let Some(record) = self.preamble.pop_front() {
             return Ok(record);
         }
-        while let Some(topic) = self.retaining_topics.pop_front() {
-            if let Some(message) = self.caller.broker().load_retained(&topic).await? {
-                self.messages += 1;
-                let message = Box::new(message.as_ref().into());
-                return Ok(Record::Retained { topic: topic.name().to_owned(), message });
-            }
-        }
         if let Some(cursor) = &mut self.cursor
             && let Some(result) = cursor.next().await
         {
@@ -166,8 +159,23 @@ impl Exporter {
         if let Some(count @ 1..) = self.cursor.as_ref().map(QueueCursor::unreachable) {
             return Err(format!("{count} messages are in index pages that the store cannot read").into());
         }
-        let (record, cursor) = self.sections.pop_front().unzip();
-        (self.cursor, self.is_finished) = (cursor, record.is_none());
-        Ok(record.unwrap_or(Record::End { messages: self.messages }))
+        if let Some((record, cursor)) = self.sections.pop_front() {
+            self.cursor = Some(cursor);
+            return Ok(record);
+        }
+        self.cursor = None;
+        // These come last, so that an import has restored the queues before it can reach a limit on retained messages.
+        while let Some(topic) = self.retaining_topics.pop_front() {
+            let loaded = self.caller.broker().load_retained(&topic).await;
+            if let Some(message) =
+                loaded.map_err(|error| format!("the retained message of {topic}: {error}"))?
+            {
+                self.messages += 1;
+                let message = Box::new(message.as_ref().into());
+                return Ok(Record::Retained { topic: topic.name().to_owned(), message });
+            }
+        }
+        self.is_finished = true;
+        Ok(Record::End { messages: self.messages })
     }
 }

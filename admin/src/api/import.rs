@@ -189,6 +189,11 @@ impl Importer {
         if data.id.is_none() {
             return Err(ApiError::bad_request("a `retained` message needs an `id`"));
         }
+        if self.target.is_some() {
+            // The last section has ended.
+            self.flush(caller).await?;
+            self.target = None;
+        }
         let topic = Destination::topic(topic)?;
         if self.declared_only {
             check_declared(caller, &topic).await?;
@@ -201,11 +206,11 @@ impl Importer {
 
     async fn flush(&mut self, caller: &Caller) -> ApiResult<()> {
         let (count, mut imported) = (self.retained.len() + self.batch.len(), 0);
-        if !self.retained.is_empty() {
-            imported += caller.broker().import_retained(std::mem::take(&mut self.retained)).await?;
-        }
         if let Some(target) = &self.target {
             imported += target.import_with_ids(std::mem::take(&mut self.batch)).await?;
+        }
+        if !self.retained.is_empty() {
+            imported += caller.broker().import_retained(std::mem::take(&mut self.retained)).await?;
         }
         self.batch_bytes = 0;
         self.result.messages += imported as u64;
