@@ -331,8 +331,16 @@ impl KafkaReceiver {
             |partition: &Partition| partition.ledger.next_offset() - partition.ledger.unsettled() as i64;
         let settled: i64 = self.partitions.iter().map(settled).sum();
         let gauge = self.subscription.lag.clone();
+        let first_ends =
+            Vec::from_iter(self.partitions.iter().map(|partition| Arc::clone(&partition.log_end)));
         tokio::spawn(async move {
-            if let Some(total) = cluster.log_ends(&topic, &ids).await.into_iter().sum::<Option<i64>>() {
+            let ends = cluster.log_ends(&topic, &ids).await;
+            for (first_end, end) in first_ends.iter().zip(&ends) {
+                if let Some(end) = end {
+                    first_end.get_or_init(|| *end);
+                }
+            }
+            if let Some(total) = ends.into_iter().sum::<Option<i64>>() {
                 gauge.set((total - settled).max(0) as u64);
             }
         });

@@ -1,6 +1,7 @@
 //! Moves the records of one assigned partition into the window.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use corriere_core::Destination;
@@ -19,6 +20,8 @@ pub(super) struct Partition {
     pub(super) ledger: Ledger,
     /// Whether the partition is being handed over, and delivers nothing more.
     pub(super) is_revoked: bool,
+    /// The first end of the partition that a lag report has read. Its leader may have been down at the takeover.
+    pub(super) log_end: Arc<OnceLock<i64>>,
     queue: PartitionQueue<Events>,
     has_fetched: bool,
     /// The next record, if the ledger has not admitted it yet.
@@ -34,6 +37,7 @@ impl Partition {
             id,
             ledger,
             is_revoked: false,
+            log_end: Arc::default(),
             queue,
             has_fetched: false,
             waiting: None,
@@ -93,6 +97,9 @@ impl Partition {
 
     pub(super) fn on_commit(&mut self, checkpoint: Checkpoint) {
         self.ledger.on_commit(checkpoint);
+        if let Some(&log_end) = self.log_end.get() {
+            self.ledger.on_log_end(log_end);
+        }
         if !self.ledger.has_attempt() {
             self.turn.end();
         }

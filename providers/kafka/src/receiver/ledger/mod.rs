@@ -83,6 +83,14 @@ impl Ledger {
         ledger
     }
 
+    /// Takes an end of the partition that was read after the takeover. No earlier owner has seen the records behind it.
+    pub(super) fn on_log_end(&mut self, log_end: i64) {
+        // This owner may have passed that end by now, and begun an attempt of the next record.
+        let reached = log_end.max(self.next + 1);
+        self.suspect_end = self.suspect_end.min(reached);
+        self.delivered_end = self.delivered_end.min(reached);
+    }
+
     /// Returns the lowest offset that [`Self::offer`] accepts.
     pub(super) fn next_offset(&self) -> i64 {
         self.next

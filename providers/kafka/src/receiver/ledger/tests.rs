@@ -118,6 +118,17 @@ impl World {
     }
 }
 
+#[test]
+fn log_end_that_is_learnt_after_the_takeover_clears_the_later_records() {
+    let mut ledger =
+        Ledger::take_over(Checkpoint { claim: Some(16), crashes: 1, ..Checkpoint::default() }, None);
+    ledger.on_log_end(2);
+    assert!(ledger.is_isolating());
+    ledger.advance(2);
+    ledger.on_commit(ledger.checkpoint().unwrap());
+    assert_eq!(ledger.offer(2), Admission::Deliver { failures: 0, is_redelivered: false });
+}
+
 proptest! {
     #[test]
     fn no_record_is_lost_and_every_repetition_is_flagged(
