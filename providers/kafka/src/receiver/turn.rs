@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The time after which a suspect no longer holds back the others. It may be in a long backoff, or wait for them.
+/// The time after which a partition no longer holds back the others. It may have many suspects, or one that is in a
+/// long backoff or waits for them.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest turn, and the time at which it began.
@@ -13,7 +14,11 @@ static LATEST: Mutex<Option<(Weak<()>, Instant)>> = Mutex::new(None);
 
 /// A partition's permission to run a suspect. Dropping it ends the turn.
 #[derive(Default)]
-pub(super) struct Turn(Option<Arc<()>>);
+pub(super) struct Turn {
+    token: Option<Arc<()>>,
+    /// The start of the first turn since the partition last had to wait.
+    since: Option<Instant>,
+}
 
 impl Turn {
     /// Begins or renews the turn. Returns `false` if another partition has it.
@@ -24,13 +29,19 @@ impl Turn {
             && holder.strong_count() > 0
             && since.elapsed() < TURN_TIMEOUT
         {
+            self.since = None;
             return false;
         }
-        *latest = Some((Arc::downgrade(self.0.insert(Arc::new(()))), Instant::now()));
+        // If the turn has just been taken from another partition, that one must wait, or both would keep running.
+        if latest.as_ref().is_some_and(|(holder, _)| holder.strong_count() > 0) {
+            self.since = None;
+        }
+        let since = *self.since.get_or_insert_with(Instant::now);
+        *latest = Some((Arc::downgrade(self.token.insert(Arc::new(()))), since));
         true
     }
 
     pub(super) fn end(&mut self) {
-        self.0 = None;
+        self.token = None;
     }
 }
