@@ -117,7 +117,8 @@ pub enum Input {
 /// The side effects that the runtime must perform after a state machine step.
 ///
 /// Perform the effects in the order in which the fields are declared, because clients expect to receive the
-/// messages dispatched for a request before the response to that request.
+/// messages dispatched for a request before the response to that request. The runtime reuses this value, so it
+/// must empty every field.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Whether a store that was full should accept appends again. If `true`, the runtime must set

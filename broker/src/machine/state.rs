@@ -56,6 +56,8 @@ use crate::status::subscriptions::DurableSubscription;
 /// for one-way requests, each request gets exactly one response, in the same step or a later step. Responses
 /// can be out of order.
 ///
+/// The runtime calls the parts of a step (`begin_step`, `apply` and `end_step`) itself, to reuse the `Effects`.
+///
 /// Methods that take `&self` are queries and can be called between any two steps.
 #[derive(Debug)]
 pub struct Machine {

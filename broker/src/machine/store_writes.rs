@@ -47,7 +47,7 @@ pub(crate) struct Waiters<C> {
 impl<C: Continuation> Waiters<C> {
     fn continues(&self, previous: &Self) -> bool {
         match (self.continuations.first(), previous.continuations.first()) {
-            (Some(this), Some(previous)) => this.continues(previous),
+            (Some(this), Some(previous)) => self.request.is_none() && this.continues(previous),
             _ => false,
         }
     }

@@ -200,10 +200,10 @@ impl State {
                 .pending
                 .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
         });
-        let records = Records { attempts: take(&mut effects.attempts), marks: take(&mut effects.marks) };
+        let updates = Updates { attempts: take(&mut effects.attempts), marks: take(&mut effects.marks) };
         let waiting = take(&mut effects.await_delivery_log);
         if self.records_deliveries {
-            self.recorder.add(records, waiting);
+            self.recorder.add(updates, waiting);
         }
         if !effects.load.is_empty() {
             self.work.pending.push_back(Work::Load(take(&mut effects.load)));
