@@ -52,7 +52,7 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
 /// # Errors
 /// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired surrogate.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
-    if let Ok(text) = str::from_utf8(bytes)
+    if let Ok(text) = simdutf8::basic::from_utf8(bytes)
         && (bytes.is_ascii() || is_unchanged(bytes))
     {
         return Ok(text.into());
