@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::convert::{FromValue, read_named};
 use super::entries::Entries;
-use super::{MessageError, Value};
+use super::{MessageError, Value, modified_utf8, property_name};
 
 /// The body of a `MapMessage`: typed values sorted by name. Cloning is cheap.
 ///
@@ -33,10 +33,13 @@ impl MapBody {
     /// Sets an entry, replacing any previous value. The value may be null.
     ///
     /// # Errors
-    /// Returns [`MessageError::Name`] if `name` is empty.
+    /// Returns [`MessageError::Name`] if `name` is empty, or longer than the 65,535 bytes that OpenWire allows.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
         if name.is_empty() {
             return Err(MessageError::name(name, "it is empty"));
+        }
+        if modified_utf8::encoded_len(name) > property_name::MAXIMUM_BYTES {
+            return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
         }
         self.set_unchecked(name, value.into());
         Ok(self)
@@ -117,9 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn any_non_empty_string_is_a_valid_entry_name() {
+    fn entry_names_are_limited_only_in_length() {
         let mut body = MapBody::new();
         assert!(matches!(body.set("", 1), Err(MessageError::Name { .. })));
+        assert!(matches!(body.set(&"n".repeat(65_536), 1), Err(MessageError::Name { .. })));
         body.set("NULL", 1).unwrap().set("a-b.c", 'x').unwrap().set("bytes", vec![1]).unwrap();
         body.set("NULL", 2).unwrap();
         assert_eq!(body.names().collect::<Vec<_>>(), ["NULL", "a-b.c", "bytes"]);

@@ -16,7 +16,7 @@ const PROVIDER_ONLY: [&str; 5] =
 
 /// Maximum length of a property name in bytes. The limit comes from the 16-bit length prefix in the wire
 /// format.
-const MAXIMUM_BYTES: usize = 65_535;
+pub(super) const MAXIMUM_BYTES: usize = 65_535;
 
 /// Validates a property name supplied by the application.
 pub(super) fn check_name(name: &str) -> Result<(), MessageError> {
