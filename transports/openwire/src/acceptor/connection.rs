@@ -300,6 +300,7 @@ impl Connection {
             if self.upstream.is_some() {
                 reader.set_max_frame_size(self.maximum_frame_size);
             }
+            // Pacing may suspend the task, which must not hold back an ack.
             if self.merged_ack.is_none() {
                 self.driver.pace().await;
             }
