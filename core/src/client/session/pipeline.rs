@@ -496,7 +496,10 @@ impl Pipeline {
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
         // The deliveries must still count as unsettled, or a range of batched acks could cover them.
         session.flush_batch(subscription, tracker);
-        for number in first..=last {
+        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set.
+        let unsettled = tracker.unsettled.ranges().flatten();
+        let requeued: Vec<u64> = unsettled.filter(|number| (first..=last).contains(number)).collect();
+        for number in requeued {
             tracker.unsettled.remove(number);
         }
         session.recall(subscription, tracker, last);
