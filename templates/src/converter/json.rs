@@ -51,7 +51,7 @@ impl JsonConverter {
     pub(super) fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         let mut buffer = BUFFER.take();
         write_json(&mut buffer, value).map_err(ConversionError::write)?;
-        let text = str::from_utf8(&buffer).map_err(ConversionError::write)?;
+        let text = simdutf8::basic::from_utf8(&buffer).map_err(ConversionError::write)?;
         let mut message = Message::new(Body::Text(Some(text.into())));
         if buffer.capacity() <= MAX_BUFFER_BYTES {
             buffer.clear();
