@@ -42,11 +42,20 @@ pub struct StepLimits {
     pub loads: usize,
     /// The number of topics whose retained messages are replayed in one batch. At least 1. Default: 512.
     pub replay_topics: usize,
+    /// The number of delivery states that one input stores at once. The rest follow batch by batch. Default: 32,768.
+    pub delivery_states: usize,
 }
 
 impl Default for StepLimits {
     fn default() -> Self {
-        Self { work: 2_000_000, batch_operations: 4_096, skips: 4_096, loads: 256, replay_topics: 512 }
+        Self {
+            work: 2_000_000,
+            batch_operations: 4_096,
+            skips: 4_096,
+            loads: 256,
+            replay_topics: 512,
+            delivery_states: 32_768,
+        }
     }
 }
 

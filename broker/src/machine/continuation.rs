@@ -49,6 +49,8 @@ pub(crate) enum OnStored {
     Mailbox(Box<MailboxWrite>),
     /// Enqueue the copies of retained messages in a mailbox, and continue their replay.
     Replay(Box<ReplayWrite>),
+    /// Write the next batch of late delivery states.
+    LateStates,
     /// Rename a durable subscription.
     Rename(Box<Swap>),
     /// Apply a setting of a queue.

@@ -22,6 +22,7 @@ mod footprint;
 mod handlers;
 mod ids;
 mod io;
+mod late_states;
 mod mailboxes;
 mod paging;
 mod queue;

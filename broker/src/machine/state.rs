@@ -16,6 +16,7 @@ use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Publications, Replays, RetainedMessages};
 use super::ids::{ConnectionKey, transaction_key};
+use super::late_states::LateStates;
 use super::mailboxes::{MailboxStep, Mailboxes};
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
@@ -67,6 +68,7 @@ pub struct Machine {
     pub(super) clients: Clients,
     pub(super) attempts: AttemptTracker,
     pub(super) marks: DispatchMarks,
+    pub(super) late_states: LateStates,
     pub(super) destinations: Destinations,
     pub(super) durables: DurableSubscriptions,
     pub(super) retained: RetainedMessages,
@@ -100,6 +102,7 @@ impl Machine {
             clients: Clients::default(),
             attempts: AttemptTracker::default(),
             marks: DispatchMarks::default(),
+            late_states: LateStates::default(),
             durables: DurableSubscriptions::default(),
             retained: RetainedMessages::new(config.memory_limit, false),
             mailboxes: Mailboxes::default(),

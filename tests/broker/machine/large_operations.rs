@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_broker::machine::{ConnectionKey, Input, RequestId};
+use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     AcceptorCommand, AccessCheck, AckKind, Cause, Command, Confirmation, Credit, ProviderError, SendMessage,
@@ -68,6 +68,21 @@ fn large_acknowledgement_is_confirmed_when_all_of_its_batches_are_stored() {
     }
     assert_eq!(harness.outcome(ack), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.pending(&queue("q")), [COUNT + 1]);
+}
+
+#[test]
+fn large_close_stores_its_delivery_states_batch_by_batch_and_is_confirmed_after_the_last() {
+    let (mut harness, consumer, _) = start();
+    harness.machine =
+        harness.machine.with_step_limits(StepLimits { delivery_states: 0, ..StepLimits::default() });
+    harness.store_paused = true;
+    let close = harness.submit(consumer.connection, Command::Close);
+    for _ in 0..3 {
+        assert_eq!((harness.pending_batches.len(), harness.outcome(close)), (1, None));
+        harness.complete_batch(Ok(()));
+    }
+    assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
+    assert_eq!(failed_deliveries(&harness), COUNT);
 }
 
 #[test]

@@ -109,7 +109,9 @@ fn config(random: &mut Random) -> BrokerConfig {
 impl History {
     fn run(seed: u64) {
         let mut random = Random::new(seed);
-        let limits = random_step_limits(&mut random);
+        let mut limits = random_step_limits(&mut random);
+        // Unlike the oracle of the other histories, this model does not predict delivery counts.
+        limits.delivery_states = *random.pick(&[0, 2, 64]);
         let config = config(&mut random);
         println!(
             "CORRIERE_SEED={seed}: {limits:?}, {} bytes, {} entries",

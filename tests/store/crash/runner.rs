@@ -216,6 +216,7 @@ pub(crate) fn random_step_limits(random: &mut Random) -> StepLimits {
         skips: *random.pick(&[1, 2, 64]),
         loads: *random.pick(&[1, 2, 64]),
         replay_topics: *random.pick(&[1, 2, 64]),
+        ..StepLimits::default()
     }
 }
 

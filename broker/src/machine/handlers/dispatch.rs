@@ -227,7 +227,9 @@ impl Machine {
     /// Call this after submitting the current step's store batches, so that a record is not overwritten
     /// before the acks are stored.
     pub(super) fn sweep_marks(&mut self) {
-        self.marks.sweep(&self.clients, self.writes.last_submitted());
+        if !self.late_states.has_waiting() {
+            self.marks.sweep(&self.clients, self.writes.last_submitted());
+        }
         self.marks.reclaim(|batch| self.writes.is_complete_through(batch));
     }
 

@@ -28,6 +28,9 @@ impl Machine {
     /// Replies to `request` once every store write issued after `since` has completed. Replies immediately if
     /// there are no such writes.
     pub(super) fn confirm_when_stored(&mut self, request: RequestId, since: WriteMark) {
+        if self.late_states.hold(request, self.context.limits().delivery_states) {
+            self.writes.hold(request, 1);
+        }
         if !self.writes.defer_confirmation(request, since) && !self.writes.is_held(request) {
             self.confirm(request, Ok(Confirmation::Done));
         }

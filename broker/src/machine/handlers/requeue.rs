@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
-use corriere_store::{Hold, RemoveReason, StoreOperation};
+use corriere_store::{DeliveryState, Hold, RemoveReason, StoreOperation, StoredId};
 
 use crate::machine::budget::TIMER_COST;
+use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -146,13 +148,47 @@ impl Machine {
     }
 
     pub(super) fn store_delivery_state(&mut self, at: EntryKey) {
-        let Some(queue) = self.destinations.queue(at.queue).expected() else { return };
-        let Some(entry) = queue.stored_entry(at.position) else { return };
+        let Some((stored, state)) = self.delivery_state_of(at) else { return };
+        // Without its hold, a restart would deliver a parked or superseded message.
+        if state.hold.is_some() || !self.late_states.defer(at, self.context.limits().delivery_states) {
+            self.writes.push(StoreOperation::DeliveryState { stored, state });
+        }
+    }
+
+    /// Writes one batch of late delivery states, or answers the requests that have waited for the last one.
+    pub(super) fn write_late_states(&mut self) {
+        let mark = self.writes.mark();
+        while let Some(at) = self.late_states.pop() {
+            // The message may have been consumed in the meantime.
+            if self.destinations.entry(at).is_none() {
+                continue;
+            }
+            let Some((stored, state)) = self.delivery_state_of(at) else { continue };
+            self.writes.push(StoreOperation::DeliveryState { stored, state });
+            if self.writes.is_last_full() {
+                break;
+            }
+        }
+        if self.writes.mark() != mark {
+            self.late_states.set_writing(true);
+            return self.writes.on_complete(OnStored::LateStates);
+        }
+        for request in self.late_states.take_requests() {
+            if let Some(result) = self.writes.count_down(request, None) {
+                self.confirm(request, result.map(|()| Confirmation::Done));
+            }
+        }
+    }
+
+    /// Returns `None` if the message is not stored.
+    fn delivery_state_of(&self, at: EntryKey) -> Option<(StoredId, DeliveryState)> {
+        let queue = self.destinations.queue(at.queue).expected()?;
+        let entry = queue.stored_entry(at.position)?;
         let mut state = entry.delivery_state(self.context.moment());
         if queue.backlog().is_superseded(at.position) {
             state.hold = Some(Hold::Superseded);
         }
-        self.writes.push(StoreOperation::DeliveryState { stored: entry.message().id(), state });
+        Some((entry.message().id(), state))
     }
 
     /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock the

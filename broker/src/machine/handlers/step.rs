@@ -99,6 +99,9 @@ impl Machine {
             self.confirm_dispatched();
         }
         self.release_poison_acks();
+        if self.late_states.end_input() {
+            self.write_late_states();
+        }
     }
 
     /// Corrects the timers that were based on a wall-clock time that has been taken back.
@@ -462,6 +465,8 @@ impl Machine {
                 OnStored::Subscribe { consumer, queue, request } => {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
                 }
+                // Like a full journal, a failed write loses only delivery counts and delays.
+                OnStored::LateStates => self.late_states.set_writing(false),
                 OnStored::Rename(swap) => {
                     self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations);
                     if outcome.is_ok() {
