@@ -142,12 +142,13 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
     Ok(json!({ "msgs_per_s": rate.round() }))
 }
 
-/// Measures the longest round trip of a bystander while another connection commits 250,000 persistent messages, and
-/// while that connection receives a million messages without acknowledging them and then closes. Also measures the
+/// Measures the longest round trip of a bystander while another connection commits 131,000 persistent messages, and
+/// while that connection receives 524,000 without acknowledging them and then closes. Also measures the
 /// longest step of the broker in each phase, including the sends that precede it.
 pub(super) async fn bystander(directory: &Path) -> Result<Value> {
-    const COMMITTED: u32 = 250_000;
-    const ABANDONED: u32 = 1_000_000;
+    // The most that the default quotas allow.
+    const COMMITTED: u32 = 131_000;
+    const ABANDONED: u32 = 524_000;
     let steps = StepTimer::install()?;
     let running = BenchBroker::start(directory).await?;
     let (connection, queue) = (connect().await?, queue()?);

@@ -102,7 +102,7 @@ pub(crate) enum Workload {
     QueueBesideFull,
     /// Measure the throughput of one queue while the journal is being compacted.
     QueueDuringCompaction,
-    /// Measure a bystander's longest round trip during a huge commit, and while a million messages are abandoned.
+    /// Measure a bystander's longest round trip during a huge commit, and while half a million messages are abandoned.
     Bystander,
     /// Measure the startup time of an application with many listeners and beans.
     Start,

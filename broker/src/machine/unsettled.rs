@@ -10,7 +10,7 @@ use corriere_core::quota::{Account, Resource};
 
 /// The bytes of a user's memory budget that allow one uncommitted message. The budget only scales the limit and is not
 /// charged, because a full budget stops reading the commands that would settle the messages.
-const BYTES_PER_MESSAGE: u64 = 1_024;
+const BYTES_PER_MESSAGE: u64 = 2_048;
 /// The lowest limit. It fits the default prefetch of a queue consumer.
 const MIN_MESSAGES: u64 = 1_024;
 /// How many times more deliveries are allowed, because they include what the consumers have prefetched.
@@ -69,7 +69,7 @@ impl Tally {
         if !self.is_full() {
             return Ok(());
         }
-        let reason = self.explain("transactions", "commit more often, or allow 1 KiB");
+        let reason = self.explain("transactions", "commit more often, or allow 2 KiB");
         if self.own >= self.limit {
             // This is not back pressure, because the same transaction would fail again however long its client waits.
             return Err(ProviderError::RolledBack { transaction: id.to_string(), reason, is_full: false });
@@ -82,7 +82,7 @@ impl Tally {
         if !self.is_full() {
             return Ok(());
         }
-        let reason = self.explain("consumers", "acknowledge more often, prefetch less, or allow 256 bytes");
+        let reason = self.explain("consumers", "acknowledge more often, prefetch less, or allow 512 bytes");
         Err(ProviderError::QuotaExceeded { reason })
     }
 

@@ -409,7 +409,7 @@ fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
 const MAX_UNSETTLED: u64 = 1_024;
 
 fn start_with_small_budget() -> Harness {
-    start(Resource::BufferedBytes, MAX_UNSETTLED * 1_024).0
+    start(Resource::BufferedBytes, MAX_UNSETTLED * 2_048).0
 }
 
 fn transacted(destination: &Destination, transaction: u64) -> Command {
