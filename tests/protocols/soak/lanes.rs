@@ -21,6 +21,7 @@ use super::{Run, STALL_LIMIT};
 
 /// The rate of each lane other than the bulk lanes.
 const MESSAGES_PER_SECOND: u64 = 3;
+/// At most 128, because the ledger has one bit for each message of a batch.
 const MESSAGES_PER_BULK_BATCH: u32 = 100;
 /// The bulk lanes send this multiple of the run's minimum rate, to make up for the outages.
 const BULK_RATE_FACTOR: f64 = 1.1;
