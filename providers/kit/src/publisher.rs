@@ -147,8 +147,9 @@ async fn run<L: Link>(
         tokio::select! {
             biased;
             started = &mut starting, if !starting.is_terminated() => in_flight.push_back(wait(&context, started)),
-            Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
+            // Starting the waiting batches back to back lets the link put them into one request.
             Some(job) = jobs.recv() => queue.push(job),
+            Some((waiter, result)) = in_flight.next() => queue.complete(waiter, result),
             else => return,
         }
     }
