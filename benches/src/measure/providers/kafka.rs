@@ -33,6 +33,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
     // Otherwise the client that runs second would find a faster JVM.
     hand_written_loop(&load.shape, &kafka, "warm-up").await?;
+    framework::measure(&load, directory).await?;
     let mut result = framework::measure(&load, directory).await?;
     result["loop_msgs_per_s"] = hand_written_loop(&load.shape, &kafka, "loop").await?["msgs_per_s"].take();
     Ok(result)

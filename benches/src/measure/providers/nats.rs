@@ -1,4 +1,4 @@
-//! Measures the NATS provider on one server.
+//! Measures the NATS provider on one server. It does not fsync, because the disk would hide the cost of the client.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ const NAME: &str = "loop";
 const BACKLOG_MESSAGES: u32 = 50_000;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
-    let server = Server::start_nats(1, true, directory)?.remove(0);
+    let server = Server::start_nats(1, false, directory)?.remove(0);
     load.shape.url = Some(server.url.clone());
     load.shape.persistent = true;
     let mut result = framework::measure(&load, directory).await?;
@@ -31,7 +31,6 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
 }
 
 pub(super) async fn measure_backlog(directory: &Path) -> Result<Value> {
-    // An fsync for each acknowledgement would hide the cost of the client.
     let server = Server::start_nats(1, false, directory)?.remove(0);
     let backlog = Backlog::fill(&server.url, "listener", BACKLOG_MESSAGES, false).await?;
     let listener = backlog.drain(backlog.listener("listener")).await?;
