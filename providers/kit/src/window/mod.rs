@@ -44,10 +44,11 @@ pub struct Incoming<T> {
 impl<T> Incoming<T> {
     /// Creates a first delivery without a key.
     #[must_use]
-    pub fn new(tag: T, message: impl Into<Arc<Message>>) -> Self {
+    pub fn new(tag: T, message: Message) -> Self {
         Self {
             tag,
-            message: message.into(),
+            // The window shares the message, so a consumer would have to copy it to mark it.
+            message: Arc::new(message.received(1)),
             failures: 0,
             requeues: 0,
             crashes: None,
