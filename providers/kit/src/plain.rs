@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
@@ -47,7 +48,7 @@ const ESCAPED_IN_NAMES: &AsciiSet = &ESCAPED_IN_VALUES.add(b':').add(b',').add(b
 pub struct Record {
     /// The names and values. A name is printable ASCII without a colon. A value has no line break, and no whitespace at
     /// its ends.
-    pub headers: Vec<(String, String)>,
+    pub headers: Vec<(Cow<'static, str>, String)>,
     /// The unchanged text or bytes, or a JSON array of the entries of a map or stream body.
     pub payload: Bytes,
 }
@@ -73,7 +74,7 @@ pub fn encode(message: &Message) -> Record {
 pub fn decode<'a>(
     destination: Destination,
     headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
-    payload: Bytes,
+    payload: &[u8],
 ) -> Message {
     let headers = Vec::from_iter(headers);
     let find = |wanted: &str| {
@@ -112,7 +113,8 @@ pub fn decode<'a>(
     }
 
     let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(&properties));
-    let mut message = Message::new(decode_body(body_type, &payload).unwrap_or_else(|| Body::bytes(payload)));
+    let mut message =
+        Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
     message
@@ -129,7 +131,7 @@ fn guess_body_type(properties: &Properties) -> &'static str {
 
 #[derive(Default)]
 struct HeaderWriter {
-    headers: Vec<(String, String)>,
+    headers: Vec<(Cow<'static, str>, String)>,
     types: Vec<String>,
 }
 
@@ -139,11 +141,15 @@ impl HeaderWriter {
         if type_name != "string" || escaped != name {
             self.types.push(format!("{escaped}={type_name}"));
         }
-        self.headers.push((escaped.into_owned(), text));
+        self.headers.push((Cow::Owned(escaped.into_owned()), text));
     }
 
-    fn write_text(&mut self, name: &str, text: impl Into<String>) {
-        self.write(name, format_text(text.into()));
+    /// Writes one of the `jms-` headers, whose names need no escaping.
+    fn write_text(&mut self, name: &'static str, text: impl Into<String>) {
+        match format_text(text.into()) {
+            ("string", text) => self.headers.push((Cow::Borrowed(name), text)),
+            escaped => self.write(name, escaped),
+        }
     }
 
     fn write_jms_headers(&mut self, headers: &Headers) {
@@ -168,9 +174,9 @@ impl HeaderWriter {
         }
     }
 
-    fn finish(mut self) -> Vec<(String, String)> {
+    fn finish(mut self) -> Vec<(Cow<'static, str>, String)> {
         if !self.types.is_empty() {
-            self.headers.push((HEADER_TYPES.to_owned(), self.types.join(",")));
+            self.headers.push((Cow::Borrowed(HEADER_TYPES), self.types.join(",")));
         }
         self.headers
     }
@@ -241,7 +247,7 @@ fn encode_body(body: &Body) -> (&'static str, Bytes) {
     match body {
         Body::Empty => ("empty", Bytes::new()),
         Body::Text(None) => ("null-text", Bytes::new()),
-        Body::Text(Some(text)) => ("text", Bytes::copy_from_slice(text.as_bytes())),
+        Body::Text(Some(text)) => ("text", Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(text)))),
         Body::Bytes(body) => ("bytes", body.as_bytes().clone()),
         Body::Object(body) => ("object", body.as_bytes().clone()),
         Body::Map(map) => {
@@ -256,12 +262,12 @@ fn encode_body(body: &Body) -> (&'static str, Bytes) {
 }
 
 /// Returns `None` for a bytes body or for malformed content.
-fn decode_body(body_type: &str, payload: &Bytes) -> Option<Body> {
+fn decode_body(body_type: &str, payload: &[u8]) -> Option<Body> {
     Some(match body_type {
         "empty" if payload.is_empty() => Body::Empty,
         "null-text" if payload.is_empty() => Body::Text(None),
         "text" => Body::Text(Some(str::from_utf8(payload).ok()?.into())),
-        "object" => Body::Object(ObjectBody::new(payload.clone())),
+        "object" => Body::Object(ObjectBody::new(Bytes::copy_from_slice(payload))),
         "map" => {
             let entries: Vec<(String, (String, String))> = serde_json::from_slice(payload).ok()?;
             let mut map = MapBody::new();
@@ -307,8 +313,8 @@ mod tests {
             assert!(name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':'), "{name}");
             assert!(!value.contains(['\r', '\n']) && value.trim() == value, "{value}");
         }
-        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-        assert_eq!(decode(queue(), headers, payload), message);
+        let headers = headers.iter().map(|(name, value)| (&**name, value.as_bytes()));
+        assert_eq!(decode(queue(), headers, &payload), message);
     }
 
     #[test]
@@ -316,7 +322,7 @@ mod tests {
         for body_type in ["empty", "null-text", "text", "map", "stream", "unknown"] {
             let headers = [(BODY_TYPE, body_type), (HEADER_TYPES, "n=int,,"), ("n", "x"), (PRIORITY, "x")];
             let headers = headers.map(|(name, value)| (name, value.as_bytes()));
-            let message = decode(queue(), headers, Bytes::from_static(b"\xff"));
+            let message = decode(queue(), headers, b"\xff");
             assert_eq!(message.body(), &Body::bytes(vec![255]), "{body_type}");
             for name in ["n", PRIORITY] {
                 assert_eq!(message.properties().get(name), Some(&Value::from("x")));

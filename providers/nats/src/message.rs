@@ -1,7 +1,9 @@
 //! Converts between JMS messages and NATS messages.
 
+use std::borrow::Cow;
+
 use async_nats::header::{NATS_MESSAGE_ID, NATS_SCHEDULE, NATS_SCHEDULE_TARGET};
-use async_nats::{HeaderMap, HeaderValue, Subject};
+use async_nats::{HeaderMap, HeaderName, HeaderValue, Subject};
 use bytes::Bytes;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::ProviderError;
@@ -78,8 +80,12 @@ impl Record {
         let mut headers = HeaderMap::new();
         for (name, value) in encoded.headers {
             // A listener that forwards the message must not delay it again.
-            if !name.starts_with(SERVER_HEADER_PREFIX) && name != DELAY {
-                headers.insert(name, value);
+            if name.starts_with(SERVER_HEADER_PREFIX) || name == DELAY {
+                continue;
+            }
+            match name {
+                Cow::Borrowed(name) => headers.insert(HeaderName::from_static(name), value),
+                Cow::Owned(name) => headers.insert(name, value),
             }
         }
         if let Some(reply_to) = &message.headers().reply_to {
@@ -132,7 +138,7 @@ fn due_time(message: &Message) -> Result<Option<jiff::Timestamp>, ProviderError>
     }
 }
 
-pub(crate) fn decode(destination: Destination, headers: &HeaderMap, payload: Bytes) -> Message {
+pub(crate) fn decode(destination: Destination, headers: &HeaderMap, payload: &[u8]) -> Message {
     let headers = application_headers(headers).map(|(name, value)| (name, value.as_bytes()));
     plain::decode(destination, headers, payload)
 }

@@ -79,7 +79,7 @@ impl Record {
 
 pub(crate) fn decode(destination: &Destination, record: &BorrowedMessage<'_>) -> Incoming<Tag> {
     let (partition, offset) = (record.partition(), record.offset());
-    let payload = Bytes::copy_from_slice(record.payload().unwrap_or_default());
+    let payload = record.payload().unwrap_or_default();
     let mut message = plain::decode(destination.clone(), read_headers(record), payload);
     spring::adopt_headers(&mut message);
     if record.payload().is_none()

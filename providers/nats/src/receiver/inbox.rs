@@ -84,7 +84,7 @@ impl Inbox {
         });
         let received = received.await.ok_or(ProviderError::ConnectionLost)?;
         let headers = received.headers.unwrap_or_default();
-        let mut message = message::decode(self.destination.clone(), &headers, received.payload);
+        let mut message = message::decode(self.destination.clone(), &headers, &received.payload);
         message.headers_mut().message_id.get_or_insert_with(|| MessageId {
             producer: format!("ID:NATS:{}", self.connection.unique_id()).into(),
             sequence: 1,

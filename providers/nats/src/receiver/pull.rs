@@ -338,7 +338,7 @@ impl PullReceiver {
             self.subscription.destination.clone()
         };
         let headers = reply.headers.unwrap_or_default();
-        let mut message = message::decode(destination, &headers, reply.payload);
+        let mut message = message::decode(destination, &headers, &reply.payload);
         metadata.complete(&mut message, &self.consumer.stream);
         let requeues = metadata.deliveries.saturating_sub(1);
         let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, headers };
