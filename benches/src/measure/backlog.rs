@@ -143,8 +143,9 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
 }
 
 /// Measures the longest round trip of a bystander while another connection commits 131,000 persistent messages, and
-/// while that connection receives 524,000 without acknowledging them and then closes. Also measures the
-/// longest step of the broker in each phase, including the sends that precede it.
+/// while that connection receives 524,000 without acknowledging them and then closes. Further connections roll back
+/// 131,000 of those and acknowledge all at once. Also measures the longest step of the broker in the first three phases,
+/// including the sends that precede it.
 pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     // The most that the default quotas allow.
     const COMMITTED: u32 = 131_000;
@@ -177,17 +178,45 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     connection.close().await?;
     let close_ms = probe.finish().await?;
     let close_step_ms = steps.take_longest_ms();
+    let rollback_ms = beside_settlement(&running, AcknowledgeMode::Transacted, COMMITTED).await?;
+    let ack_ms = beside_settlement(&running, AcknowledgeMode::Client, ABANDONED).await?;
     running.stop().await?;
     Ok(json!({
         "commit_ms": commit_ms,
         "receive_ms": receive_ms,
         "close_ms": close_ms,
-        "longest_ms": commit_ms.max(receive_ms).max(close_ms),
+        "rollback_ms": rollback_ms,
+        "ack_ms": ack_ms,
+        "longest_ms": commit_ms.max(receive_ms).max(close_ms).max(rollback_ms).max(ack_ms),
         "commit_step_ms": commit_step_ms,
         "receive_step_ms": receive_step_ms,
         "close_step_ms": close_step_ms,
         "longest_step_ms": commit_step_ms.max(receive_step_ms).max(close_step_ms),
     }))
+}
+
+/// Receives `count` messages, and returns a bystander's longest round trip while they are rolled back in a transacted
+/// session, or acknowledged in any other.
+async fn beside_settlement(running: &BenchBroker, mode: AcknowledgeMode, count: u32) -> Result<f64> {
+    let connection = connect().await?;
+    let session = connection.create_session(mode).await?;
+    let consumer = session.create_consumer_with_prefetch(&queue()?, count).await?;
+    let mut last = None;
+    for _ in 0..count {
+        last = consumer.receive().await?;
+    }
+    let Some(last) = last else { bail!("the consumer was closed") };
+    let probe = Probe::start(running).await?;
+    if mode == AcknowledgeMode::Transacted {
+        session.rollback().await?;
+    } else {
+        last.acknowledge().await?;
+    }
+    // The store updates its index after it has replied.
+    tokio::time::sleep(DURATION).await;
+    let longest_ms = probe.finish().await?;
+    connection.close().await?;
+    Ok(longest_ms)
 }
 
 /// A task that sends itself a persistent message every millisecond.
