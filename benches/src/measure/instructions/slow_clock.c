@@ -13,6 +13,7 @@
 static const int SLOWDOWN = 200;
 static const int64_t NANOS_PER_SECOND = 1000000000;
 // The kernel compares a futex's deadline with the real clock. If that were ahead, a waiting thread would spin.
+// A timed wait outside tokio therefore never times out, so the library is unfit for persistent messages.
 static const int64_t OFFSET_SECONDS = 3000000000;
 // Longer timeouts could overflow when they are multiplied.
 static const int MAX_TIMEOUT_MILLIS = 1000;
