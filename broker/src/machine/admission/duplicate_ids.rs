@@ -23,7 +23,7 @@ use crate::machine::ids::TransactionKey;
 
 const MAX_ID_BYTES: usize = 512;
 /// Bounds a commit, which stores all of its ids in one batch while other senders wait.
-const MAX_IDS_PER_TRANSACTION: usize = 20_000;
+const MAX_IDS_PER_TRANSACTION: usize = 10_000;
 const IMPORT_USER: &str = "$corriere.import";
 
 /// A duplicate id, and the destination and user within which it must be unique.
