@@ -12,8 +12,15 @@ use super::ids::{EntryKey, RequestId};
 pub(crate) struct LateStates {
     /// The number of states that the current input has changed.
     changed: usize,
-    waiting: BTreeSet<EntryKey>,
     is_writing: bool,
+    current: Round,
+    /// Newer changes wait here, so that they cannot hold up the replies of the current round.
+    next: Round,
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    waiting: BTreeSet<EntryKey>,
     /// The requests that are answered when nothing is left to write.
     requests: Vec<RequestId>,
 }
@@ -25,7 +32,7 @@ impl LateStates {
         if self.changed <= limit {
             return false;
         }
-        self.waiting.insert(at);
+        self.next.waiting.insert(at);
         true
     }
 
@@ -34,29 +41,33 @@ impl LateStates {
         if self.changed <= limit || request == RequestId::ONE_WAY {
             return false;
         }
-        self.requests.push(request);
+        self.next.requests.push(request);
         true
     }
 
-    /// Returns `true` if the caller must now write the next batch, or answer the requests.
-    pub(crate) fn end_input(&mut self) -> bool {
+    pub(crate) fn end_input(&mut self) {
         self.changed = 0;
-        !self.is_writing && (self.has_waiting() || !self.requests.is_empty())
+    }
+
+    /// Returns `true` if the caller must now write the next batch, or end the round.
+    pub(crate) fn is_due(&self) -> bool {
+        !self.is_writing && (self.has_waiting() || !self.current.requests.is_empty())
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.current.waiting.is_empty() || !self.next.waiting.is_empty()
     }
 
     pub(crate) fn pop(&mut self) -> Option<EntryKey> {
-        self.waiting.pop_first()
+        self.current.waiting.pop_first()
     }
 
     pub(crate) fn set_writing(&mut self, is_writing: bool) {
         self.is_writing = is_writing;
     }
 
-    pub(crate) fn take_requests(&mut self) -> Vec<RequestId> {
-        std::mem::take(&mut self.requests)
+    /// Begins the next round, and returns the requests that can be answered.
+    pub(crate) fn end_round(&mut self) -> Vec<RequestId> {
+        std::mem::replace(&mut self.current, std::mem::take(&mut self.next)).requests
     }
 }

@@ -447,7 +447,7 @@ pub enum StoreOperation {
         /// The enclosing transaction, if any.
         transaction: Option<StoreTransaction>,
     },
-    /// Updates a message's delivery state.
+    /// Updates a message's delivery state. Does nothing if the message has been removed.
     DeliveryState {
         /// The message to update.
         stored: StoredId,

@@ -159,7 +159,7 @@ impl Machine {
     pub(super) fn write_late_states(&mut self) {
         let mark = self.writes.mark();
         while let Some(at) = self.late_states.pop() {
-            // The message may have been consumed in the meantime.
+            // The message may have been consumed in the meantime. An entry with a delivery state is never unloaded.
             if self.destinations.entry(at).is_none() {
                 continue;
             }
@@ -173,7 +173,7 @@ impl Machine {
             self.late_states.set_writing(true);
             return self.writes.on_complete(OnStored::LateStates);
         }
-        for request in self.late_states.take_requests() {
+        for request in self.late_states.end_round() {
             if let Some(result) = self.writes.count_down(request, None) {
                 self.confirm(request, result.map(|()| Confirmation::Done));
             }

@@ -99,7 +99,8 @@ impl Machine {
             self.confirm_dispatched();
         }
         self.release_poison_acks();
-        if self.late_states.end_input() {
+        self.late_states.end_input();
+        while self.late_states.is_due() {
             self.write_late_states();
         }
     }
