@@ -13,9 +13,9 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
-use rdkafka::{ClientConfig, ClientContext};
+use rdkafka::{ClientConfig, ClientContext, Message as _};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::blocking::{self, Detached};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
@@ -29,6 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time in which librdkafka tries a host's other addresses. It reports that all nodes are down after the first
 /// address of each, such as `::1` for `localhost`.
 const OTHER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the first use of a topic waits for all of its leaders. One that is down must not hold up the others.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_FAILED_PROBES: u32 = 3;
 /// The topic that a probe asks for, because a request without one lists all topics. It does not have to exist.
@@ -203,8 +205,17 @@ impl Cluster {
                 return Err(invalid_destination(destination, &reason));
             }
         };
+        _ = timeout(LEADERS_TIMEOUT, self.wait_for_leaders(topic, partitions)).await;
         self.remember(topic);
         Ok(partitions)
+    }
+
+    /// A new topic appears in the metadata before its leaders accept records. A second batch could then overtake the first.
+    async fn wait_for_leaders(self: &Arc<Self>, topic: &str, partitions: i32) {
+        let ids = Vec::from_iter(0..partitions);
+        while self.log_ends(topic, &ids).await.contains(&None) {
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Warns if the failed records of `source` would have nowhere to go. This is not an error, because a consumer
@@ -320,6 +331,11 @@ impl ProducerContext for ProducerEvents {
 
     fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
         let _ = sender.send(match result {
+            // librdkafka reports a record without an offset if it only infers the success from a later batch. That is
+            // wrong for a producer's first batch, because Kafka lets it start at any sequence number (KAFKA-15591).
+            Ok(record) if record.offset() < 0 => {
+                Err(KafkaError::MessageProduction(Code::OutOfOrderSequenceNumber))
+            }
             Ok(_) => Ok(()),
             Err((error, _)) => Err(error.clone()),
         });
