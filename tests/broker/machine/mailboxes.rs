@@ -713,6 +713,23 @@ fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber(
 }
 
 #[test]
+fn retained_messages_for_retroactive_consumers_wait_for_memory() {
+    let memory_limit = 100_000;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let (idle, late) = (harness.connect(), harness.connect());
+    harness.send(late, with_body(retained("state", 1), 10_000));
+    for _ in 0..30 {
+        harness.custom_consumer(idle, &topic("state"), window(1), |it| it.is_retroactive = true);
+    }
+    let consumer = harness.custom_consumer(late, &topic("state"), window(1), |it| it.is_retroactive = true);
+    assert!(receive_all(&mut harness, consumer).is_empty());
+    assert!(harness.machine.memory_used() <= 2 * memory_limit);
+
+    disconnect(&mut harness, idle);
+    assert_eq!(receive_all(&mut harness, consumer), [1]);
+}
+
+#[test]
 fn unreadable_retained_message_is_counted_and_does_not_hold_up_the_others() {
     let mut harness = Harness::new();
     retain_states(&mut harness, 2);

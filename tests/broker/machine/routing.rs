@@ -5,7 +5,9 @@ use std::time::Duration;
 use corriere_broker::machine::{AdminAction, AdminRequest, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
-use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, TransactionId};
+use corriere_core::{
+    DeliveryMode, Destination, DestinationPattern, Message, Schedule, SubscriptionId, TransactionId,
+};
 use corriere_store::StoreError;
 
 use super::harness::*;
@@ -248,6 +250,32 @@ fn oldest_retained_messages_are_dropped_when_they_use_too_much_memory() {
     let consumer =
         harness.custom_consumer(connection, &topic("t"), window(10), |it| it.is_retroactive = true);
     assert_eq!((sequences(&harness.received(consumer)), harness.warnings.len()), (vec![4, 5], 1));
+}
+
+#[test]
+fn retroactive_subscription_is_refused_while_the_messages_of_a_policy_do_not_fit() {
+    let limits = DestinationLimits { retained_messages: 1, ..DestinationLimits::default() };
+    let memory_limit = 8 * message(&topic("t"), 1).size() as u64;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..limited(&topic("t"), limits) });
+    let (idle, late) = (harness.connect(), harness.connect());
+    harness.send(late, message(&topic("t"), 1));
+    for _ in 0..16 {
+        harness.custom_consumer(idle, &topic("t"), Credit::Explicit, |it| it.is_retroactive = true);
+    }
+    let durable = SubscriptionKind::SharedDurable("s".into());
+    for kind in [SubscriptionKind::Unnamed, durable.clone()] {
+        let mut request = subscribe(harness.session(late), SubscriptionId(1_000), &topic("t"), window(1));
+        (request.kind, request.is_retroactive) = (kind, true);
+        let error = harness.call(late, Command::OpenSubscription(Box::new(request))).unwrap_err();
+        assert!(error.to_string().contains("`broker.memory_limit`"), "{error}");
+    }
+
+    harness.step(Input::Disconnected { connection: idle });
+    harness.finish_postponed();
+    let consumer = harness.custom_consumer(late, &topic("t"), window(1), |it| {
+        (it.kind, it.is_retroactive) = (durable, true);
+    });
+    assert_eq!(sequences(&harness.received(consumer)), [1]);
 }
 
 #[test]

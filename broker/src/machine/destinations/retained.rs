@@ -522,10 +522,23 @@ impl RetainedMessages {
         let flagged = self.histories(destination).filter_map(|it| it.flagged.as_ref());
         let flagged: Option<Vec<_>> = flagged.map(|it| Some((it.number, it.body.clone()?))).collect();
         let is_complete = flagged.is_some();
-        let mut found = flagged.unwrap_or_default();
+        (self.merge_recent(destination, flagged.unwrap_or_default()), is_complete)
+    }
+
+    /// Like [`Self::matching`], but always leaves the flagged messages to a [`Replay`].
+    pub(crate) fn matching_recent(&self, destination: &Destination) -> Vec<Arc<Message>> {
+        self.merge_recent(destination, Vec::new())
+    }
+
+    /// Adds the recent messages that match `destination` to `found`, and sorts all by their positions.
+    fn merge_recent(
+        &self,
+        destination: &Destination,
+        mut found: Vec<(u64, Arc<Message>)>,
+    ) -> Vec<Arc<Message>> {
         found.extend(self.histories(destination).flat_map(|it| it.recent.iter().cloned()));
         found.sort_unstable_by_key(|(number, _)| *number);
-        (found.into_iter().map(|(_, message)| message).collect(), is_complete)
+        found.into_iter().map(|(_, message)| message).collect()
     }
 
     /// Returns the next flagged messages of `replay`.

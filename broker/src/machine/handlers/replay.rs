@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::provider::Subscribe;
+use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{DeliveryMode, DiscardReason, Message, Timestamp};
 use corriere_store::{EnqueueReason, StoreError, StoredId};
 
 use crate::machine::accounts::Ticket;
-use crate::machine::admission::{Demand, Origin};
+use crate::machine::admission::{Demand, Limit, Origin};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::destinations::{Replay, ReplayBatch, ReplayWrite};
@@ -26,19 +26,73 @@ use crate::machine::timers::Timer;
 /// How often a replay that is waiting for memory or for the store tries again, in milliseconds.
 const RETRY_MILLIS: u64 = 50;
 
+/// The admitted retained messages with which a new subscription starts.
+#[derive(Debug, Default)]
+pub(super) struct InitialMessages {
+    messages: Vec<Arc<Message>>,
+    /// Whether the flagged messages follow in batches.
+    needs_replay: bool,
+}
+
 impl Machine {
-    /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
-    pub(super) fn replay_retained(&mut self, queue: QueueKey, subscribe: &Subscribe) {
+    /// Admits the retained messages for a subscription that is about to be created, if its consumer is retroactive.
+    ///
+    /// Flagged messages that do not fit are left to a [`Replay`]. Recent messages cannot wait, because newer ones would
+    /// overtake them, so this fails if they do not fit.
+    pub(super) fn admit_retained(&mut self, subscribe: &Subscribe) -> Result<InitialMessages, ProviderError> {
         if !subscribe.is_retroactive {
-            return;
+            return Ok(InitialMessages::default());
         }
-        let (messages, is_complete) = self.retained.matching(&subscribe.destination);
-        for message in messages {
-            if subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1)) {
-                self.enqueue_retained(queue, message, EnqueueReason::Sent);
+        let topic = &subscribe.destination;
+        let (all, is_complete) = self.retained.matching(topic);
+        if let Ok(messages) = self.admit_selected(subscribe, all) {
+            return Ok(InitialMessages { messages, needs_replay: !is_complete });
+        }
+        let recent = self.retained.matching_recent(topic);
+        match self.admit_selected(subscribe, recent) {
+            Ok(messages) => Ok(InitialMessages { messages, needs_replay: true }),
+            Err(limit) => {
+                let limit = self.describe_limit(limit);
+                let reason = format!("no room to copy the retained messages of {topic}: {limit}");
+                Err(ProviderError::QuotaExceeded { reason })
             }
         }
-        if !is_complete {
+    }
+
+    /// Returns those of `messages` that the subscription selects, if there is room for their copies.
+    fn admit_selected(
+        &mut self,
+        subscribe: &Subscribe,
+        mut messages: Vec<Arc<Message>>,
+    ) -> Result<Vec<Arc<Message>>, Limit> {
+        if let Some(selector) = &subscribe.selector {
+            messages.retain(|message| selector.matches_delivery(message, 1));
+        }
+        if !messages.is_empty() {
+            // These copies use no share, so they have no payer and their ticket is empty.
+            self.admit_internal(&Demand {
+                destination: subscribe.destination.clone(),
+                message: None,
+                size: messages.iter().map(|message| message.size() as u64).sum(),
+                origin: Origin::Replay { store_bytes: 0, is_awaited: true },
+                sender: NO_CONNECTION,
+                user: Arc::default(),
+            })?;
+        }
+        Ok(messages)
+    }
+
+    /// Enqueues what [`Self::admit_retained`] has admitted for the new subscription `queue`, and starts to replay the rest.
+    pub(super) fn replay_retained(
+        &mut self,
+        queue: QueueKey,
+        subscribe: &Subscribe,
+        initial: InitialMessages,
+    ) {
+        for message in initial.messages {
+            self.enqueue_retained(queue, message, EnqueueReason::Sent);
+        }
+        if initial.needs_replay {
             let replay = Replay::new(subscribe.destination.clone(), self.cache.next_id());
             self.replays.insert((queue, 0), Replay { selector: subscribe.selector.clone(), ..replay });
             self.continue_replays(queue);

@@ -105,12 +105,13 @@ impl Machine {
             return Ok(queue.key());
         }
         self.check_subscription_cost(subscribe)?;
+        let initial = self.admit_retained(subscribe)?;
         let queue = self
             .destinations
             .subscribe(connection, subscribe)
             .expected()
             .ok_or(ProviderError::ConnectionLost)?;
-        self.replay_retained(queue, subscribe);
+        self.replay_retained(queue, subscribe, initial);
         Ok(queue)
     }
 
@@ -177,6 +178,7 @@ impl Machine {
                 self.check_subscription_cost(subscribe)?;
                 self.check_user_selectors(consumer.0, subscribe)?;
                 let charge = self.charge_durable(consumer.0, &name, subscribe)?;
+                let initial = self.admit_retained(subscribe)?;
                 let queue = self.durables.create(
                     &name,
                     topic,
@@ -197,7 +199,7 @@ impl Machine {
                     shared: name.is_shared(),
                 });
                 self.writes.on_complete(OnStored::Subscribe { consumer, queue, request });
-                self.replay_retained(queue, subscribe);
+                self.replay_retained(queue, subscribe, initial);
                 queue
             }
         };
