@@ -776,7 +776,7 @@ fn full_store_delays_wills_and_refuses_only_large_ones() {
 fn will_beyond_its_share_of_the_store_is_stored_or_refused_and_blocks_no_send() {
     let mut harness = Harness::new();
     harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
-    for (n, size, is_accepted) in [(1, 2_800, true), (2, 2_800, false), (3, 100, true)] {
+    for (n, size, is_accepted) in [(1, 2_400, true), (2, 2_400, false), (3, 100, true), (4, 100, false)] {
         let will = Some(Arc::new(with_body(message(&topic("wills"), n), size)));
         let connection = harness.connect_as(Some(&format!("device-{n}")));
         let outcome =
@@ -787,6 +787,31 @@ fn will_beyond_its_share_of_the_store_is_stored_or_refused_and_blocks_no_send() 
     let sender = harness.connect();
     let request = harness.send(sender, with_body(persistent_retained("a", 4), 15_000));
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
+fn mailbox_with_messages_has_room_for_a_few_small_wills_beyond_the_share() {
+    let mut harness = Harness::new();
+    let sender = harness.connect();
+    let (mailbox, _) = open(&mut harness, "device", durable());
+    bind(&mut harness, mailbox, filter("wills"));
+    disconnect(&mut harness, mailbox.connection);
+    harness.send(sender, message(&topic("wills"), 100));
+    harness.step(Input::StoreReserve { bytes: Some(0) });
+
+    let mut expected = vec![100];
+    for n in 1..=30 {
+        let connection = harness.connect_as(Some("device"));
+        let resume = with_will(n, Duration::ZERO);
+        if harness.call(connection, command(MailboxCommand::Open(resume))).is_ok() {
+            expected.push(n);
+        }
+        disconnect(&mut harness, connection);
+    }
+    assert!(expected.contains(&8) && !expected.contains(&30), "{expected:?}");
+
+    harness.step(Input::StoreReserve { bytes: None });
+    assert_eq!(resume_device(&mut harness), expected);
 }
 
 #[test]

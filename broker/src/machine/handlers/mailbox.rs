@@ -21,8 +21,9 @@ impl Machine {
         let (mark, mut will) = (self.writes.mark(), None);
         if let MailboxCommand::Open(open) = &command
             && let Some(message) = &open.will
+            && let Some(Prerequisite::Open { subscribe, .. }) = &prerequisite
         {
-            will = Some(self.prepare_will(connection, message, open.will_delay)?);
+            will = Some(self.prepare_will(connection, &subscribe.destination, message, open.will_delay)?);
         }
         match prerequisite {
             Some(Prerequisite::Open { replaced, subscribe }) => {

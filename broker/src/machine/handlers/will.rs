@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Resource;
-use corriere_core::{DiscardReason, Message};
+use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_sendable, no_destination};
 use crate::internal;
@@ -24,12 +24,16 @@ use crate::machine::timers::MailboxTimer;
 const FACT_SPACE_FACTOR: u64 = 6;
 /// The size of a will that even a full store accepts, like a session, so that devices can connect and drain the store.
 const SMALL_WILL_BYTES: usize = 768;
+/// The room for small wills that a mailbox with messages has beyond its user's share. Its device may reconnect several
+/// times before it has drained them, and each connection leaves a will that waits.
+const DRAINING_WILL_BYTES: u64 = 8 * SMALL_WILL_BYTES as u64 * FACT_SPACE_FACTOR;
 
 impl Machine {
-    /// Validates and charges the will of `connection`.
+    /// Validates and charges the will of `connection`, which is opening the mailbox with the private topic `mailbox`.
     pub(super) fn prepare_will(
         &mut self,
         connection: ConnectionKey,
+        mailbox: &Destination,
         message: &Message,
         delay: Duration,
     ) -> Result<Will, ProviderError> {
@@ -52,21 +56,28 @@ impl Machine {
         let mut will = Will::new(message.clone(), delay);
         will.charge = charge;
         job::set_owner(&mut will.message, self.schedule_owner(connection));
-        self.reserve_will_fact(connection, &mut will)?;
+        self.reserve_will_fact(connection, mailbox, &mut will)?;
         Ok(will)
     }
 
     /// Charges the fact of `will` to a nearly full store, or fails if it does not fit.
-    fn reserve_will_fact(&mut self, connection: ConnectionKey, will: &mut Will) -> Result<(), ProviderError> {
+    fn reserve_will_fact(
+        &mut self,
+        connection: ConnectionKey,
+        mailbox: &Destination,
+        will: &mut Will,
+    ) -> Result<(), ProviderError> {
         let topic_bytes = will.message.headers().destination.as_ref().map_or(0, |it| it.name().len());
         let size = will.message.size() + topic_bytes;
-        if size <= SMALL_WILL_BYTES {
-            return Ok(());
-        }
+        let (bytes, is_small) = (size as u64 * FACT_SPACE_FACTOR, size <= SMALL_WILL_BYTES);
         // Wills have a share of their own, or those of connected devices would block their user's sends.
-        let payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
-        let bytes = size as u64 * FACT_SPACE_FACTOR;
-        if self.admission.store_full_reason().is_some() || bytes > self.store_account.remaining(&payer) {
+        let mut payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
+        let mut room = self.store_account.remaining(&payer);
+        if bytes > room && is_small && self.mailboxes.can_drain(mailbox, &self.destinations) {
+            payer = format!("{payer}\n{mailbox}").into();
+            room = DRAINING_WILL_BYTES.saturating_sub(self.store_account.used(&payer));
+        }
+        if bytes > room || (!is_small && self.admission.store_full_reason().is_some()) {
             let reason =
                 format!("the store has no room for a will of {size} bytes (`broker.store.store_limit`)");
             return Err(ProviderError::QuotaExceeded { reason });

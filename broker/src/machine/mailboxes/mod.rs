@@ -97,6 +97,13 @@ impl Mailboxes {
         self.get(number).map(Mailbox::contents)
     }
 
+    /// Returns whether resuming the mailbox with the private `topic` can free space: it has messages, or is in a group.
+    pub(crate) fn can_drain(&self, topic: &Destination, destinations: &Destinations) -> bool {
+        let Some(mailbox) = self.find(topic) else { return false };
+        destinations.backlog(mailbox.queue).is_some_and(|it| it.len() > 0)
+            || mailbox.filters().any(|filter| filter.shared.is_some())
+    }
+
     /// Returns who pays for the replays to a subscription of `topic`, and the backlog at which they wait. Returns `None`
     /// for a mailbox that is offline.
     pub(crate) fn replay_terms(&self, topic: &Destination, clients: &Clients) -> Option<(Arc<str>, u64)> {
