@@ -48,14 +48,15 @@ pub(crate) enum SpillState {
     Written,
 }
 
-/// A reference to a message whose body may be paged out. When a message is published to a topic, all
-/// non-durable subscriptions share the same `MessageRef`.
+/// One recipient's reference to a message whose body may be paged out.
 ///
 /// Always release a reference with [`MessageCache::release`], because simply dropping it does not update the
 /// cache's memory accounting.
 #[derive(Debug)]
 pub(crate) struct MessageRef {
     id: StoredId,
+    /// Whether other references may have the same id. See [`MessageCache::share_with_id`].
+    has_shared_id: bool,
     body: Option<Arc<Body>>,
     /// The destination whose memory usage includes this message.
     target: Target,
@@ -97,9 +98,9 @@ struct Content {
 #[derive(Debug)]
 pub(crate) struct RoutedMessage {
     pub(crate) target: Target,
-    pub(crate) message: Arc<MessageRef>,
+    pub(crate) message: MessageRef,
     /// One reference to the message for each durable subscription that matched the message when it was sent.
-    pub(crate) copies: Vec<(QueueKey, Arc<MessageRef>)>,
+    pub(crate) copies: Vec<(QueueKey, MessageRef)>,
     /// The copies for the additional destinations that the message reaches through a composite, wildcard or
     /// virtual topic, sorted by id. Their own `forwards` lists are empty. The copies that are stored, here and
     /// in `copies`, have consecutive ids.
@@ -129,9 +130,10 @@ impl RoutedMessage {
 impl MessageRef {
     /// Creates a reference to a message found during recovery. The body stays in the store until it is
     /// needed.
-    pub(crate) fn recovered(recovered: &RecoveredMessage, target: Target) -> Arc<Self> {
-        Arc::new(Self {
+    pub(crate) fn recovered(recovered: &RecoveredMessage, target: Target) -> Self {
+        Self {
             id: recovered.stored,
+            has_shared_id: false,
             body: None,
             target,
             size: recovered.size,
@@ -140,7 +142,7 @@ impl MessageRef {
             is_persistent: true,
             spill: SpillState::Absent,
             job_key: recovered.group.unwrap_or(0),
-        })
+        }
     }
 
     pub(crate) fn job_key(&self) -> u32 {
@@ -193,23 +195,17 @@ pub(crate) struct ReleasePlan {
     /// The entries whose bodies would be freed.
     pub(crate) entries: Vec<EntryKey>,
     pub(crate) bytes: u64,
-    by_reference: LookupMap<StoredId, Vec<EntryKey>>,
-    by_body: LookupMap<*const Body, Vec<StoredId>>,
+    by_body: LookupMap<*const Body, Vec<EntryKey>>,
 }
 
 impl ReleasePlan {
-    pub(crate) fn add(&mut self, at: EntryKey, message: &Arc<MessageRef>) {
+    pub(crate) fn add(&mut self, at: EntryKey, message: &MessageRef) {
         let Some(body) = &message.body else { return };
-        let entries = self.by_reference.entry(message.id).or_default();
+        let entries = self.by_body.entry(Arc::as_ptr(body)).or_default();
         entries.push(at);
-        if entries.len() < Arc::strong_count(message) {
-            return;
-        }
-        let references = self.by_body.entry(Arc::as_ptr(body)).or_default();
-        references.push(message.id);
-        if references.len() == Arc::strong_count(body) {
+        if entries.len() == Arc::strong_count(body) {
             self.bytes += body.size;
-            self.entries.extend(references.iter().flat_map(|id| &self.by_reference[id]));
+            self.entries.append(entries);
         }
     }
 }
@@ -319,7 +315,7 @@ impl MessageCache {
 
     /// Adds a message to the cache and assigns it an id. Adds the message's size to the memory usage of
     /// `target`, without checking the memory limit.
-    pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> Arc<MessageRef> {
+    pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> MessageRef {
         let size = message.size() as u64;
         let body = self.allocate(message, target, size, false);
         self.refer_to(body)
@@ -332,15 +328,16 @@ impl MessageCache {
         message: &Arc<Message>,
         header: &Destination,
         target: Target,
-    ) -> Arc<MessageRef> {
+    ) -> MessageRef {
         let body = self.allocate_shared(message, Some(header), target, message.size() as u64);
         self.refer_to(body)
     }
 
-    fn refer_to(&mut self, body: Arc<Body>) -> Arc<MessageRef> {
+    fn refer_to(&mut self, body: Arc<Body>) -> MessageRef {
         let headers = body.message.headers();
-        Arc::new(MessageRef {
+        MessageRef {
             id: self.next_id(),
+            has_shared_id: false,
             target: body.target,
             size: body.size,
             expiration: headers.expiration.unwrap_or(NEVER),
@@ -349,7 +346,7 @@ impl MessageCache {
             spill: SpillState::Absent,
             job_key: job_id::key_of(&body.message).unwrap_or(0),
             body: Some(body),
-        })
+        }
     }
 
     /// Returns the same `Arc` for all references that share their memory, or `None` if `message` is paged out.
@@ -360,17 +357,26 @@ impl MessageCache {
     }
 
     /// Creates a reference that has a new id but shares its body with `original`.
-    pub(crate) fn share(&mut self, original: &MessageRef) -> Arc<MessageRef> {
+    pub(crate) fn share(&mut self, original: &MessageRef) -> MessageRef {
+        let mut copy = self.share_with_id(original);
+        self.give_own_id(&mut copy);
+        copy
+    }
+
+    /// Like [`Self::share`], for a recipient that does not store the message. It uses up no id, so that the ids of
+    /// stored messages stay dense however many subscribers a topic has.
+    pub(crate) fn share_with_id(&mut self, original: &MessageRef) -> MessageRef {
         if let Some(body) = &original.body {
             self.add_entries(body.target, 1);
         }
-        Arc::new(MessageRef { id: self.next_id(), body: original.body.clone(), ..*original })
+        MessageRef { has_shared_id: true, body: original.body.clone(), ..*original }
     }
 
-    /// Adds an owner to `message`. Unlike `Arc::clone`, this charges the owner's queue entry.
-    pub(crate) fn add_owner(&mut self, message: &Arc<MessageRef>) -> Arc<MessageRef> {
-        self.add_entries(message.target, 1);
-        Arc::clone(message)
+    fn give_own_id(&mut self, message: &mut MessageRef) {
+        if message.has_shared_id {
+            message.id = self.next_id();
+            message.has_shared_id = false;
+        }
     }
 
     /// Charges `count` extra entries to `target` and to the broker.
@@ -403,9 +409,7 @@ impl MessageCache {
     }
 
     /// Releases a reference. Releasing the last reference to a body frees its memory.
-    pub(crate) fn release(&mut self, message: Arc<MessageRef>) {
-        let target = message.target;
-        let Some(message) = Arc::into_inner(message) else { return self.remove_entries(target, 1) };
+    pub(crate) fn release(&mut self, message: MessageRef) {
         if message.spill != SpillState::Absent {
             self.released_spills.push(message.id);
         }
@@ -416,16 +420,10 @@ impl MessageCache {
         std::mem::take(&mut self.released_spills)
     }
 
-    /// Sets the spill state of `message`. If the `Arc` has other owners, `message` is first replaced with a
-    /// new reference that has its own id, because only a uniquely owned reference can be paged out.
-    pub(crate) fn set_spill_state(&mut self, message: &mut Arc<MessageRef>, state: SpillState) {
-        if Arc::get_mut(message).is_none() {
-            let own = self.share(message);
-            self.release(std::mem::replace(message, own));
-        }
-        if let Some(message) = Arc::get_mut(message).expected() {
-            message.spill = state;
-        }
+    /// Sets the spill state of `message`. This can change its id, because each spilled copy needs its own.
+    pub(crate) fn set_spill_state(&mut self, message: &mut MessageRef, state: SpillState) {
+        self.give_own_id(message);
+        message.spill = state;
     }
 
     pub(crate) fn release_routed(&mut self, routed: RoutedMessage) {
@@ -434,10 +432,11 @@ impl MessageCache {
         self.release(routed.message);
     }
 
-    /// Evicts the body of a stored message from memory. Does nothing and returns `false` if the `Arc` has
-    /// other owners or the message is not eligible for paging.
-    pub(crate) fn page_out(&mut self, message: &mut Arc<MessageRef>) -> bool {
-        let Some(message) = Arc::get_mut(message).filter(|it| it.can_page_out()) else { return false };
+    /// Evicts the body of a stored message from memory. Returns `false` if the message is not eligible for paging.
+    pub(crate) fn page_out(&mut self, message: &mut MessageRef) -> bool {
+        if !message.can_page_out() {
+            return false;
+        }
         if let Some(body) = &message.body
             && Arc::strong_count(body) > 1
         {
@@ -449,17 +448,15 @@ impl MessageCache {
     }
 
     /// Drops the body of a message that will never be paged in.
-    pub(crate) fn drop_body(&mut self, message: &mut Arc<MessageRef>) {
-        if let Some(message) = Arc::get_mut(message).expected() {
-            self.free(message.body.take());
-        }
+    pub(crate) fn drop_body(&mut self, message: &mut MessageRef) {
+        self.free(message.body.take());
     }
 
-    pub(crate) fn page_in(&mut self, message: &mut Arc<MessageRef>, body: &Arc<Message>) {
-        if let Some(message) = Arc::get_mut(message).filter(|message| message.body.is_none()).expected() {
-            let header = body.headers().destination.as_ref();
-            message.body = Some(self.allocate_shared(body, header, message.target, message.size));
-        }
+    pub(crate) fn page_in(&mut self, message: &mut MessageRef, body: &Arc<Message>) {
+        debug_assert!(message.body.is_none(), "the message is not paged out");
+        let header = body.headers().destination.as_ref();
+        let body = self.allocate_shared(body, header, message.target, message.size);
+        self.free(message.body.replace(body));
     }
 
     pub(crate) fn next_id(&mut self) -> StoredId {

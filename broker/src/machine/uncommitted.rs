@@ -38,7 +38,7 @@ pub(crate) struct UncommittedSend {
 }
 
 impl UncommittedSend {
-    fn copy_mut(&mut self, number: usize) -> Option<&mut Arc<MessageRef>> {
+    fn copy_mut(&mut self, number: usize) -> Option<&mut MessageRef> {
         match self.routed.target {
             Target::Queue(_) if number == 0 => Some(&mut self.routed.message),
             Target::Queue(_) => None,

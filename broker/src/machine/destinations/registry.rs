@@ -612,7 +612,7 @@ impl Destinations {
         let copies = routed.copies.iter().map(|(key, copy)| (*key, copy)).chain(own);
         copies.filter_map(|(key, copy)| {
             let queue = self.queue(key).expected()?;
-            queue.stores(copy).then_some((queue, &**copy))
+            queue.stores(copy).then_some((queue, copy))
         })
     }
 

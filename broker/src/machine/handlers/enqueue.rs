@@ -50,7 +50,7 @@ impl Machine {
 
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
     /// message was routed, discards the message.
-    pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
+    pub(super) fn enqueue(&mut self, key: QueueKey, message: MessageRef, reason: EnqueueReason) {
         self.enqueue_charged(key, message, reason, None);
     }
 
@@ -58,7 +58,7 @@ impl Machine {
     pub(super) fn enqueue_charged(
         &mut self,
         key: QueueKey,
-        message: Arc<MessageRef>,
+        message: MessageRef,
         reason: EnqueueReason,
         store_charge: Option<&Arc<Debit>>,
     ) {

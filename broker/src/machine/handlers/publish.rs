@@ -71,7 +71,7 @@ impl Machine {
         };
         *has_recipient |= !queues.is_empty();
         for queue in queues {
-            let message = self.cache.add_owner(&routed.message);
+            let message = self.cache.share_with_id(&routed.message);
             self.enqueue(queue, message, *reason);
         }
         if let Some(next) = next {

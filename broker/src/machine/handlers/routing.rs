@@ -132,7 +132,7 @@ impl Machine {
         routed
     }
 
-    pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
+    pub(super) fn routed_to(&self, target: Target, message: MessageRef) -> RoutedMessage {
         let _usage = self.destinations.add_incoming(target);
         RoutedMessage {
             target,

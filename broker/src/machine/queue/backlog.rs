@@ -149,7 +149,7 @@ impl Backlog {
     }
 
     /// Returns the ready messages whose bodies are in memory, in delivery order.
-    pub(crate) fn evictable(&self) -> impl Iterator<Item = (Position, &Arc<MessageRef>)> {
+    pub(crate) fn evictable(&self) -> impl Iterator<Item = (Position, &MessageRef)> {
         self.evictable.iter().flatten().filter_map(|it| Some((*it, &self.get(*it).expected()?.message)))
     }
 

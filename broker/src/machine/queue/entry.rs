@@ -74,7 +74,7 @@ pub(crate) struct Outgoing {
 
 #[derive(Debug)]
 pub(crate) struct Entry {
-    pub(super) message: Arc<MessageRef>,
+    pub(super) message: MessageRef,
     pub(super) state: EntryState,
     /// The message's sequence number in the store, or 0 if it is not stored or the number is unknown.
     pub(super) store_sequence: u64,
@@ -104,7 +104,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(message: Arc<MessageRef>) -> Self {
+    pub(super) fn new(message: MessageRef) -> Self {
         Self {
             message,
             state: EntryState::Ready,

@@ -424,12 +424,7 @@ impl Queue {
     }
 
     /// Appends a message that is ready for dispatch, and updates the statistics.
-    pub(crate) fn push(
-        &mut self,
-        message: Arc<MessageRef>,
-        reason: EnqueueReason,
-        now: Timestamp,
-    ) -> Position {
+    pub(crate) fn push(&mut self, message: MessageRef, reason: EnqueueReason, now: Timestamp) -> Position {
         match reason {
             EnqueueReason::Sent => {
                 self.stats.enqueued += 1;
