@@ -46,9 +46,9 @@ pub(super) struct State {
     last_request_id: u64,
     /// Time of the latest warning for each kind of rejected request.
     warned_at: LookupMap<Warning, Timestamp>,
-    /// The time at which the state machine's next timer is due.
     /// The reading of the clock from which `wake_at` was computed.
     pub(super) last_step: Moment,
+    /// The time at which the state machine's next timer is due.
     pub(super) wake_at: Option<Timestamp>,
     pub(super) timer_deadline: Option<Timestamp>,
     /// The error returned to callers after the broker has stopped.

@@ -137,15 +137,7 @@ impl Machine {
             }
             let message = self.cache.insert(message, target);
             let copies = subscription.map(|queue| (queue, self.cache.share(&message))).into_iter().collect();
-            let routed = RoutedMessage {
-                target,
-                message,
-                copies,
-                forwards: Vec::new(),
-                charge: None,
-                store_charge: None,
-                _usage: self.destinations.add_incoming(target),
-            };
+            let routed = RoutedMessage { copies, ..self.routed_to(target, message) };
             self.store_import(request, routed, key);
         }
         Ok(())
