@@ -35,12 +35,14 @@ impl Machine {
     /// must be found in one step.
     pub(super) fn check_routing_cost(&self, message: &Message) -> Result<(), ProviderError> {
         let Some(to) = &message.headers().destination else { return Ok(()) };
+        if !to.is_topic() && !to.is_composite() && !self.destinations.has_forward_rules() {
+            return Ok(());
+        }
         let size = message.header_size();
         // A broker has a guard if it has users. `check_user_selectors` has then limited each of them, and a subscriber
         // must not be able to make another user's send fail.
         let has_users = self.destinations.config().schedule_guard.is_some();
-        let may_publish = to.is_topic() || self.destinations.has_forward_rules();
-        let needs_check = to.is_composite() || (may_publish && size > ORDINARY_HEADER_BYTES && !has_users);
+        let needs_check = to.is_composite() || (size > ORDINARY_HEADER_BYTES && !has_users);
         if !needs_check || self.destinations.is_routing_affordable(to, size) {
             return Ok(());
         }

@@ -21,12 +21,7 @@ impl Machine {
         reason: EnqueueReason,
         from: Option<ConnectionKey>,
     ) {
-        let (copies, forwards) = (std::mem::take(&mut routed.copies), std::mem::take(&mut routed.forwards));
-        let has_recipient =
-            !copies.is_empty() || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
-        for (queue, copy) in copies {
-            self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
-        }
+        let forwards = std::mem::take(&mut routed.forwards);
         match routed.target {
             Target::Queue(queue) => {
                 self.enqueue_charged(queue, routed.message, reason, routed.store_charge.as_ref());
@@ -37,6 +32,11 @@ impl Machine {
                 }
             }
             Target::Topic(topic) => {
+                let has_recipient = !routed.copies.is_empty()
+                    || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
+                for (queue, copy) in std::mem::take(&mut routed.copies) {
+                    self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
+                }
                 if let Some(body) = routed.message.body() {
                     self.retain(routed.target, body, routed.message.id());
                 }
