@@ -25,6 +25,7 @@ impl VmConnection {
 
     /// Executes `command` if it sends a message to the scheduler management topic. Returns `None` for any
     /// other command.
+    #[inline]
     fn try_scheduler_request(&self, command: &Command) -> Option<Receipt> {
         let Command::Send(send) = command else { return None };
         let receipt = SchedulerRequest::of(&send.message)?.map_err(ProviderError::from).and_then(|request| {

@@ -315,6 +315,7 @@ impl MessageCache {
 
     /// Adds a message to the cache and assigns it an id. Adds the message's size to the memory usage of
     /// `target`, without checking the memory limit.
+    #[inline]
     pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> MessageRef {
         let size = message.size() as u64;
         let body = self.allocate(message, target, size, false);
@@ -333,6 +334,7 @@ impl MessageCache {
         self.refer_to(body)
     }
 
+    #[inline]
     fn refer_to(&mut self, body: Arc<Body>) -> MessageRef {
         let headers = body.message.headers();
         MessageRef {
@@ -380,6 +382,7 @@ impl MessageCache {
     }
 
     /// Charges `count` extra entries to `target` and to the broker.
+    #[inline]
     pub(crate) fn add_entries(&mut self, target: Target, count: u64) {
         let free = count.min(FREE_ENTRIES - self.free_entries);
         self.free_entries += free;
@@ -409,6 +412,7 @@ impl MessageCache {
     }
 
     /// Releases a reference. Releasing the last reference to a body frees its memory.
+    #[inline]
     pub(crate) fn release(&mut self, message: MessageRef) {
         if message.spill != SpillState::Absent {
             self.released_spills.push(message.id);
@@ -470,6 +474,7 @@ impl MessageCache {
 
     /// Charges `size` bytes to the destination, and also to the broker unless `message` is a copy that shares the
     /// memory of another body.
+    #[inline]
     fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, is_copy: bool) -> Arc<Body> {
         let (new_bytes, entries) = if is_copy { (HEADER_BYTES, ENTRIES_PER_COPY) } else { (size, 0) };
         self.add_entries(target, entries);

@@ -135,6 +135,7 @@ impl State {
 
     /// Checks that the broker is running and `connection` is open. If `command` is `Close`, also unregisters
     /// the connection and its delivery sink.
+    #[inline]
     pub(super) fn admit(
         &mut self,
         connection: ConnectionKey,

@@ -42,6 +42,7 @@ pub(crate) struct Scope {
 }
 
 impl DuplicateKey {
+    #[inline]
     pub(crate) fn of(message: &Message, config: &BrokerConfig) -> Result<Option<Self>, MessageError> {
         let name = if message.is_bridged() { BRIDGE_DUPLICATE_ID } else { DUPLICATE_ID };
         let Some(id) = message.properties().read::<String>(name)? else { return Ok(None) };

@@ -470,6 +470,7 @@ impl Clients {
 
     /// Buffers a delivery for a connection. Buffered deliveries are sent together at the end of the current
     /// state machine step.
+    #[inline]
     pub(crate) fn push_delivery(&mut self, key: ConnectionKey, dispatch: Dispatch) {
         let Some(connection) = self.connections.get_mut(&key).expected() else { return };
         if connection.deliveries.is_empty() {

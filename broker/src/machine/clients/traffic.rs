@@ -36,6 +36,7 @@ struct Sends {
 }
 
 impl Traffic {
+    #[inline]
     fn count_send_to(&mut self, destination: &Destination, hasher: &impl BuildHasher, now: Timestamp) {
         let hash = hasher.hash_one(destination.name());
         if let Some(known) =
@@ -78,6 +79,7 @@ impl ClosedSenders {
 }
 
 impl Clients {
+    #[inline]
     pub(crate) fn count_send(&mut self, key: ConnectionKey, to: Option<&Destination>, now: Timestamp) {
         let Some(connection) = self.connections.get_mut(&key).expected() else { return };
         let Some(destination) = to.expected() else { return };

@@ -695,6 +695,7 @@ impl Destinations {
         }
     }
 
+    #[inline]
     pub(crate) fn add_incoming(&self, target: Target) -> UsageToken {
         self.usage(target).expected().map(Usage::add_incoming).unwrap_or_default()
     }

@@ -174,6 +174,7 @@ impl Destinations {
     }
 
     /// Fails if `destination` names a queue or topic that does not exist and that a client may not create.
+    #[inline]
     pub(crate) fn check_declared(&self, destination: &Destination) -> Result<(), ProviderError> {
         if self.config().auto_create {
             return Ok(());

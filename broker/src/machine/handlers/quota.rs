@@ -30,6 +30,7 @@ const MAX_SPONSORED_CONSUMERS: usize = 32;
 
 impl Machine {
     /// Creates and charges the destinations that a send to `destination` needs.
+    #[inline]
     pub(super) fn create_for_send(
         &mut self,
         connection: ConnectionKey,
@@ -306,6 +307,7 @@ impl Machine {
     }
 
     /// Attaches what an admitted message owes to the message.
+    #[inline]
     pub(super) fn charge(&mut self, ticket: Ticket, routed: &mut RoutedMessage) {
         if let Some(debit) = ticket.memory {
             for part in std::iter::once(&*routed).chain(&routed.forwards) {

@@ -211,6 +211,7 @@ impl Machine {
 
     /// Removes a message from its queue, but not from the store or the cache. The caller must either release
     /// the returned entry's memory or put the entry back in the queue.
+    #[inline]
     pub(super) fn remove_entry(&mut self, at: EntryKey, reason: RemoveReason) -> Option<RemovedEntry> {
         let queue = self.destinations.queue_mut(at.queue)?;
         let reserved_for = queue.backlog().reserved_for(at.position);

@@ -28,6 +28,7 @@ impl Machine {
     }
 
     /// Fails if the message asks to be retained and its user or its transaction has no room for that.
+    #[inline]
     pub(super) fn check_room_to_retain(
         &mut self,
         connection: ConnectionKey,

@@ -120,6 +120,7 @@ impl Machine {
 
     /// Determines the recipients of a message and adds the message to the cache. Each matching durable
     /// subscription gets its own `MessageRef`.
+    #[inline]
     pub(super) fn route(
         &mut self,
         message: Arc<Message>,
@@ -145,6 +146,7 @@ impl Machine {
         }
     }
 
+    #[inline]
     fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
         if let Target::Topic(topic) = routed.target
             && let Some(body) = routed.message.body().expected()

@@ -101,6 +101,7 @@ impl Machine {
 
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
     /// messages that need to be stored are checked for duplicates.
+    #[inline]
     pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
         if !self.needs_store(sender, message) {
             return None;
@@ -306,6 +307,7 @@ impl Machine {
 
     /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
     /// that later sends with the same id are detected.
+    #[inline]
     pub(super) fn accept_original(
         &mut self,
         request: SendRequest,

@@ -55,6 +55,7 @@ impl Machine {
     }
 
     /// Advances the time and does the work that is due. Continue with [`Self::apply`] and [`Self::end_step`].
+    #[inline]
     pub(crate) fn begin_step(&mut self, now: Moment, is_tick: bool) {
         let is_set_back = now.skew_millis < self.context.moment().skew_millis;
         self.context.advance_to(now);

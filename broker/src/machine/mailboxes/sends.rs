@@ -25,6 +25,7 @@ impl Mailboxes {
     }
 
     /// Fails if `sender` has no quota for what `message` adds to its state.
+    #[inline]
     pub(crate) fn check_send(
         &self,
         sender: ConnectionKey,
@@ -38,6 +39,7 @@ impl Mailboxes {
     }
 
     /// Returns what must be stored atomically with `message`.
+    #[inline]
     pub(crate) fn side_writes(&self, sender: ConnectionKey, message: &Message) -> SideWrites<OnStored> {
         let mut side = SideWrites::default();
         if let Some((mailbox, key)) = self.state_entry_of(sender, message) {
@@ -49,6 +51,7 @@ impl Mailboxes {
     }
 
     /// Returns the mailbox of `sender` and the entry that `message` adds to its state. See [`MAILBOX_STATE_KEY`].
+    #[inline]
     fn state_entry_of(&self, sender: ConnectionKey, message: &Message) -> Option<(u64, u32)> {
         let number = self.attachment(sender)?.mailbox;
         let Value::Int(key) = message.properties().get(MAILBOX_STATE_KEY)? else { return None };

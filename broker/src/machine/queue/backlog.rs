@@ -242,6 +242,7 @@ impl Backlog {
     }
 
     /// Returns the position of the first message at or after `from` that is ready for dispatch.
+    #[inline]
     pub(super) fn next_ready(&self, from: Position) -> Option<Position> {
         self.pages.first_before(from, self.ready.next_key(from))
     }
@@ -288,6 +289,7 @@ impl Backlog {
         }
     }
 
+    #[inline]
     pub(super) fn push(&mut self, mut entry: Entry) -> Position {
         entry.group = entry.body().filter(|_| self.has_groups).and_then(|body| group_key(body));
         let position = self.position(entry.message.priority(), self.next_sequence);
@@ -389,6 +391,7 @@ impl Backlog {
     }
 
     /// Inserts `entry` at `position` and marks it as ready for dispatch.
+    #[inline]
     pub(super) fn restore(&mut self, position: Position, mut entry: Entry) {
         entry.state = EntryState::Ready;
         entry.group.take_if(|_| !self.has_groups);
@@ -427,6 +430,7 @@ impl Backlog {
     }
 
     /// Marks a message as in flight to `consumer`. Returns `None` if it does not exist or is paged out.
+    #[inline]
     pub(super) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
         let entry = self.entries.get_mut(position)?;
         let mut outgoing = Outgoing {

@@ -391,6 +391,7 @@ impl Dispatcher {
 
     /// Decides what `lane` (a group of consumers that scan the queue together) does with the
     /// ready message at `position`. Returns `None` if the message must be paged in first.
+    #[inline]
     fn examine(
         &self,
         lane: &Lane,
@@ -440,6 +441,7 @@ impl Dispatcher {
 
     /// Clears the `unmatched` list and returns those of its messages that no consumer wants, because every
     /// lane in use has skipped them.
+    #[inline]
     pub(crate) fn take_unwanted(&mut self) -> Vec<Position> {
         if self.unmatched.is_empty() {
             return Vec::new();

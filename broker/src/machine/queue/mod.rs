@@ -424,6 +424,7 @@ impl Queue {
     }
 
     /// Appends a message that is ready for dispatch, and updates the statistics.
+    #[inline]
     pub(crate) fn push(&mut self, message: MessageRef, reason: EnqueueReason, now: Timestamp) -> Position {
         match reason {
             EnqueueReason::Sent => {
@@ -534,6 +535,7 @@ impl Queue {
     ///
     /// If the message was reserved for redelivery to this consumer, the round-robin order and the owner of
     /// the message group stay unchanged.
+    #[inline]
     pub(crate) fn begin_delivery(&mut self, position: Position, consumer: ConsumerKey) -> Option<Outgoing> {
         let outgoing = self.backlog.begin_delivery(position, consumer)?;
         self.stats.redelivered += u64::from(outgoing.delivery_count > 1);
@@ -544,6 +546,7 @@ impl Queue {
     }
 
     /// Removes a message and increments the counter for `reason`.
+    #[inline]
     pub(crate) fn remove(&mut self, position: Position, reason: RemoveReason) -> Option<Entry> {
         let entry = self.backlog.remove(position)?;
         self.counters(&entry, reason).for_each(|counter| *counter += 1);

@@ -153,10 +153,16 @@ impl Pages {
     /// Returns the next queue position to examine, starting at `from`. This is either `resident` (the
     /// position of the next in-memory entry) or the first position that may hold an evicted entry, whichever
     /// comes first.
+    #[inline]
     pub(super) fn first_before(&self, from: Position, resident: Option<Position>) -> Option<Position> {
         if self.pages.is_empty() {
             return resident;
         }
+        self.search(from, resident)
+    }
+
+    #[inline(never)]
+    fn search(&self, from: Position, resident: Option<Position>) -> Option<Position> {
         let pages = self.pages.range(self.key_of(from).unwrap_or(from)..);
         let unloaded =
             pages.take_while(|(key, _)| resident.is_none_or(|it| **key < it)).find_map(|(key, page)| {

@@ -73,6 +73,7 @@ impl Scheduler {
 
     /// Turns `message` into a job if it is scheduled for later delivery, and returns whether it is. `last_queue` is the
     /// newest queue or subscription.
+    #[inline]
     pub(crate) fn divert(
         &self,
         message: &mut Arc<Message>,
