@@ -142,13 +142,13 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
     Ok(json!({ "msgs_per_s": rate.round() }))
 }
 
-/// Measures the longest round trip of a bystander while another connection commits 131,000 persistent messages, and
+/// Measures the longest round trip of a bystander while another connection commits 65,000 persistent messages, and
 /// while that connection receives 524,000 without acknowledging them and then closes. Further connections roll back
-/// 131,000 of those and acknowledge all at once. Also measures the longest step of the broker in the first three phases,
+/// 65,000 of those and acknowledge all at once. Also measures the longest step of the broker in the first three phases,
 /// including the sends that precede it.
 pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     // The most that the default quotas allow.
-    const COMMITTED: u32 = 131_000;
+    const COMMITTED: u32 = 65_000;
     const ABANDONED: u32 = 524_000;
     let steps = StepTimer::install()?;
     let running = BenchBroker::start(directory).await?;

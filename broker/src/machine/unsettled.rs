@@ -10,11 +10,11 @@ use corriere_core::quota::{Account, Resource};
 
 /// The bytes of a user's memory budget that allow one uncommitted message. The budget only scales the limit and is not
 /// charged, because a full budget stops reading the commands that would settle the messages.
-const BYTES_PER_MESSAGE: u64 = 2_048;
+const BYTES_PER_MESSAGE: u64 = 4_096;
 /// The lowest limit. It fits the default prefetch of a queue consumer.
 const MIN_MESSAGES: u64 = 1_024;
 /// How many times more deliveries are allowed, because they include what the consumers have prefetched.
-const DELIVERY_FACTOR: u64 = 4;
+const DELIVERY_FACTOR: u64 = 8;
 
 /// The totals of one connection.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl Tally {
         if !self.is_full() {
             return Ok(());
         }
-        let reason = self.explain("transactions", "commit more often, or allow 2 KiB");
+        let reason = self.explain("transactions", "commit more often, or allow 4 KiB");
         if self.own >= self.limit {
             // This is not back pressure, because the same transaction would fail again however long its client waits.
             return Err(ProviderError::RolledBack { transaction: id.to_string(), reason, is_full: false });

@@ -409,7 +409,7 @@ fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
 const MAX_UNSETTLED: u64 = 1_024;
 
 fn start_with_small_budget() -> Harness {
-    start(Resource::BufferedBytes, MAX_UNSETTLED * 2_048).0
+    start(Resource::BufferedBytes, MAX_UNSETTLED * 4_096).0
 }
 
 fn transacted(destination: &Destination, transaction: u64) -> Command {
@@ -453,7 +453,7 @@ fn transaction_that_receives_more_than_its_limit_fails_instead_of_waiting() {
 #[test]
 fn connection_with_too_many_unsettled_deliveries_is_closed_and_loses_none() {
     let (mut harness, q) = (start_with_small_budget(), queue("q"));
-    let (producer, limit) = (harness.connect(), 4 * MAX_UNSETTLED);
+    let (producer, limit) = (harness.connect(), 8 * MAX_UNSETTLED);
     let [first, _] = [(); 2].map(|()| harness.consumer(EVE, &q, window(u32::MAX)));
     (1..limit).for_each(|n| _ = harness.send(producer, non_persistent(&q, n)));
     harness.ack(first, 1, 1, AckKind::Standard);
