@@ -48,10 +48,14 @@ impl Destinations {
     /// Returns `true` if nothing copies or redirects the messages sent to the physical `destination`.
     pub(crate) fn is_direct(&self, destination: &Destination) -> bool {
         let mut is_direct = true;
-        if destination.is_topic() || (self.has_forward_rules() && !is_internal(destination)) {
+        if self.can_be_forwarded(destination) {
             self.bindings().for_each_match(destination, |it| is_direct &= matches!(it, Binding::Consumer(_)));
         }
         is_direct
+    }
+
+    fn can_be_forwarded(&self, destination: &Destination) -> bool {
+        destination.is_topic() || (self.has_forward_rules() && !is_internal(destination))
     }
 
     /// Returns whether a rule derives further destinations from the name of the physical `destination`.
@@ -85,7 +89,7 @@ impl Destinations {
         if self.has_forward_rules() && !routes.visited.insert(source.clone()) {
             return;
         }
-        if self.is_direct(source) {
+        if !self.can_be_forwarded(source) {
             return routes.recipients.push((source.clone(), source.clone()));
         }
         let (mut copies, mut rules) = (Vec::new(), BTreeSet::new());
