@@ -1,6 +1,6 @@
 //! The registry that owns all queues and topics and resolves their names.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
@@ -44,8 +44,7 @@ pub(crate) struct Destinations {
     /// Whether any policy has a limit that can block or reject a send.
     has_send_limits: bool,
     queues: LinkedHashMap<QueueKey, Queue>,
-    /// The topics are boxed because the nodes of a map with ascending keys are half empty.
-    topics: BTreeMap<TopicKey, Box<Topic>>,
+    topics: LinkedHashMap<TopicKey, Topic>,
     /// The queues that hold scheduled messages.
     job_queues: BTreeSet<QueueKey>,
     /// The distinct policies, which the destinations share. The configuration limits their number.
@@ -271,7 +270,7 @@ impl Destinations {
         }
         self.last_key += 1;
         let policy = self.policy(&destination);
-        self.topics.insert(TopicKey(self.last_key), Box::new(Topic::new(destination, policy)));
+        self.topics.insert(TopicKey(self.last_key), Topic::new(destination, policy));
         Target::Topic(TopicKey(self.last_key))
     }
 
@@ -324,7 +323,7 @@ impl Destinations {
 
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {
         let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
-        self.topics.get_mut(&topic).map(Box::as_mut)
+        self.topics.get_mut(&topic)
     }
 
     pub(crate) fn create_temporary(
@@ -346,9 +345,7 @@ impl Destinations {
         self.changes.push_back((destination.clone(), false));
         match self.temporaries.remove(destination).expected() {
             Some(Target::Queue(queue)) => vec![queue],
-            Some(Target::Topic(topic)) => {
-                self.topics.remove(&topic).iter().flat_map(|topic| topic.queues()).collect()
-            }
+            Some(Target::Topic(topic)) => self.topics.remove(&topic).iter().flat_map(Topic::queues).collect(),
             None => Vec::new(),
         }
     }
@@ -731,11 +728,7 @@ impl Destinations {
             Target::Queue(queue) => (Some(queue), None),
             Target::Topic(topic) => (None, self.topics.get(&topic)),
         };
-        topic
-            .into_iter()
-            .flat_map(|topic| topic.queues())
-            .chain(queue)
-            .filter_map(|key| self.queue(key).expected())
+        topic.into_iter().flat_map(Topic::queues).chain(queue).filter_map(|key| self.queue(key).expected())
     }
 
     pub(crate) fn stats(&self, target: Target) -> DestinationStats {
