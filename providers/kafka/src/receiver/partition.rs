@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere_core::Destination;
 use corriere_provider_kit::{Incoming, Window};
@@ -78,7 +78,7 @@ impl Partition {
             Admission::Skip => {}
             Admission::Wait => self.waiting = Some(incoming),
             Admission::Isolate => {
-                if self.turn.try_begin() {
+                if self.turn.try_begin(Instant::now()) {
                     self.ledger.begin_attempt();
                 }
                 self.waiting = Some(incoming);

@@ -22,12 +22,12 @@ pub(super) struct Turn {
 
 impl Turn {
     /// Begins or renews the turn. Returns `false` if another partition has it.
-    pub(super) fn try_begin(&mut self) -> bool {
+    pub(super) fn try_begin(&mut self, now: Instant) -> bool {
         let mut latest = LATEST.lock();
         self.end();
         if let Some((holder, since)) = &*latest
             && holder.strong_count() > 0
-            && since.elapsed() < TURN_TIMEOUT
+            && now.duration_since(*since) < TURN_TIMEOUT
         {
             self.since = None;
             return false;
@@ -36,12 +36,35 @@ impl Turn {
         if latest.as_ref().is_some_and(|(holder, _)| holder.strong_count() > 0) {
             self.since = None;
         }
-        let since = *self.since.get_or_insert_with(Instant::now);
+        let since = *self.since.get_or_insert(now);
         *latest = Some((Arc::downgrade(self.token.insert(Arc::new(()))), since));
         true
     }
 
     pub(super) fn end(&mut self) {
         self.token = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_that_always_have_another_suspect_alternate() {
+        let (mut running, mut waiting) = (Turn::default(), Turn::default());
+        let mut now = Instant::now();
+        assert!(running.try_begin(now));
+        for _ in 0..3 {
+            now += TURN_TIMEOUT / 2;
+            running.end();
+            assert!(running.try_begin(now));
+            assert!(!waiting.try_begin(now));
+
+            now += TURN_TIMEOUT / 2;
+            assert!(waiting.try_begin(now), "a further suspect has prolonged the turn");
+            assert!(!running.try_begin(now));
+            std::mem::swap(&mut running, &mut waiting);
+        }
     }
 }
