@@ -5,6 +5,7 @@
 mod connections;
 mod neighbours;
 mod partitions;
+mod sends;
 mod support;
 
 use corriere_conformance::{Feature, Suite};
