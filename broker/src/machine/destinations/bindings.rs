@@ -67,10 +67,18 @@ impl Bindings {
     /// Calls `visit` for each binding that matches a physical destination. A binding with several matching
     /// patterns is visited once per pattern. Temporary destinations never match.
     pub(super) fn for_each_match(&self, destination: &Destination, mut visit: impl FnMut(&Binding)) {
-        let root = if destination.is_topic() { &self.topics } else { &self.queues };
-        if !root.is_empty() && !destination.is_temporary() {
+        if let Some(root) = self.root_to_search(destination) {
             root.visit(destination.name().split('.'), &mut visit);
         }
+    }
+
+    pub(super) fn may_match(&self, destination: &Destination) -> bool {
+        self.root_to_search(destination).is_some()
+    }
+
+    fn root_to_search(&self, destination: &Destination) -> Option<&Node> {
+        let root = if destination.is_topic() { &self.topics } else { &self.queues };
+        if root.is_empty() || destination.is_temporary() { None } else { Some(root) }
     }
 }
 

@@ -26,14 +26,6 @@ use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
 use crate::status::stats::DestinationStats;
 
-/// How a message reaches an existing queue or topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
-    pub(crate) target: Target,
-    /// Whether nothing copies or redirects the message.
-    pub(crate) is_direct: bool,
-}
-
 /// All queues and topics.
 ///
 /// Lookups by key can fail. A destination or a subscription may be deleted while a timer, a store write,
@@ -54,9 +46,9 @@ pub(crate) struct Destinations {
     sorted_queue_names: BTreeSet<Arc<str>>,
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
-    bindings: Bindings,
-    /// The last result of [`Self::route_of`]. Removing a destination or changing a binding clears it.
-    last_route: Option<(Destination, Route)>,
+    pub(super) bindings: Bindings,
+    /// The last result of [`Self::find_for_send`]. Removing a destination clears it.
+    last_found: Option<(Destination, Target)>,
     /// The queues of shared non-durable subscriptions, keyed by subscription name.
     shared: HashMap<Arc<str>, QueueKey, DefaultHashBuilder>,
     /// Newly created queues that have yet to be matched against wildcard consumers.
@@ -154,33 +146,20 @@ impl Destinations {
         names.get(destination.name()).copied()
     }
 
-    /// Returns the route to `destination` if it is physical and exists. A run of sends to one destination looks it up once.
-    pub(crate) fn route_of(&mut self, destination: &Destination) -> Option<Route> {
+    /// Finds `destination` if it is physical. A run of sends to one destination looks it up once.
+    pub(crate) fn find_for_send(&mut self, destination: &Destination) -> Option<Target> {
         if !destination.is_physical() {
             return None;
         }
-        if let Some((known, route)) = &self.last_route
+        if let Some((known, target)) = &self.last_found
             && known == destination
         {
-            debug_assert_eq!(Some(*route), self.look_up_route(destination));
-            return Some(*route);
+            debug_assert_eq!(Some(*target), self.find(destination));
+            return Some(*target);
         }
-        let route = self.look_up_route(destination)?;
-        self.last_route = Some((destination.clone(), route));
-        Some(route)
-    }
-
-    fn look_up_route(&self, destination: &Destination) -> Option<Route> {
-        Some(Route { target: self.find(destination)?, is_direct: self.is_direct(destination) })
-    }
-
-    pub(super) fn bindings(&self) -> &Bindings {
-        &self.bindings
-    }
-
-    pub(super) fn bindings_mut(&mut self) -> &mut Bindings {
-        self.last_route = None;
-        &mut self.bindings
+        let target = self.find(destination)?;
+        self.last_found = Some((destination.clone(), target));
+        Some(target)
     }
 
     pub(crate) fn find_queue(&self, destination: &Destination) -> Option<&Queue> {
@@ -209,7 +188,7 @@ impl Destinations {
         }
         if let Some(source) = forwarded_from(&self.config, destination) {
             let binding = Binding::Forward(self.name(target)?.clone());
-            self.bindings_mut().insert(&source, &binding);
+            self.bindings.insert(&source, &binding);
         }
         if let Target::Queue(queue) = target {
             self.new_queues.push(queue);
@@ -341,7 +320,7 @@ impl Destinations {
 
     /// Unregisters a temporary destination and returns its queues, which the caller must delete.
     pub(crate) fn remove_temporary(&mut self, destination: &Destination) -> Vec<QueueKey> {
-        self.last_route = None;
+        self.last_found = None;
         self.changes.push_back((destination.clone(), false));
         match self.temporaries.remove(destination).expected() {
             Some(Target::Queue(queue)) => vec![queue],
@@ -647,7 +626,7 @@ impl Destinations {
 
     /// Unregisters a destination that is not temporary. The caller must delete its queues.
     pub(crate) fn remove(&mut self, destination: &Destination) {
-        self.last_route = None;
+        self.last_found = None;
         self.changes.extend(self.find(destination).map(|_| (destination.clone(), false)));
         let names = if destination.is_topic() { &mut self.topic_names } else { &mut self.queue_names };
         match names.remove(destination.name()) {
@@ -656,7 +635,7 @@ impl Destinations {
             None => {}
         }
         if let Some(source) = forwarded_from(&self.config, destination) {
-            self.bindings_mut().remove(&source, &Binding::Forward(destination.clone()));
+            self.bindings.remove(&source, &Binding::Forward(destination.clone()));
             self.selections.remove(destination);
         }
     }

@@ -49,13 +49,15 @@ impl Destinations {
     pub(crate) fn is_direct(&self, destination: &Destination) -> bool {
         let mut is_direct = true;
         if self.can_be_forwarded(destination) {
-            self.bindings().for_each_match(destination, |it| is_direct &= matches!(it, Binding::Consumer(_)));
+            self.bindings.for_each_match(destination, |it| is_direct &= matches!(it, Binding::Consumer(_)));
         }
         is_direct
     }
 
-    fn can_be_forwarded(&self, destination: &Destination) -> bool {
-        destination.is_topic() || (self.has_forward_rules() && !is_internal(destination))
+    /// Returns whether the binding table must be searched for the recipients of the physical `destination`.
+    pub(crate) fn can_be_forwarded(&self, destination: &Destination) -> bool {
+        (destination.is_topic() || (self.has_forward_rules() && !is_internal(destination)))
+            && self.bindings.may_match(destination)
     }
 
     /// Returns whether a rule derives further destinations from the name of the physical `destination`.
@@ -93,7 +95,7 @@ impl Destinations {
             return routes.recipients.push((source.clone(), source.clone()));
         }
         let (mut copies, mut rules) = (Vec::new(), BTreeSet::new());
-        self.bindings().for_each_match(source, |binding| match binding {
+        self.bindings.for_each_match(source, |binding| match binding {
             Binding::Forward(to) => copies.push(to.clone()),
             Binding::Group(group, _) => copies.extend(self.group_queue(group, source)),
             Binding::Rule(index) => _ = rules.insert(*index),
@@ -199,7 +201,7 @@ impl Destinations {
     /// Returns the wildcard consumers whose groups get a copy of the messages of `topic`, each with its group's queue.
     pub(crate) fn group_queues(&self, topic: &Destination) -> Vec<(ConsumerKey, Destination)> {
         let mut queues = Vec::new();
-        self.bindings().for_each_match(topic, |binding| {
+        self.bindings.for_each_match(topic, |binding| {
             if let Binding::Group(group, key) = binding
                 && let Some(queue) = self.group_queue(group, topic)
             {
@@ -260,30 +262,30 @@ impl Destinations {
             }
         }
         for (pattern, binding) in consumer_bindings(self.config(), key, destination) {
-            self.bindings_mut().insert(&pattern, &binding);
+            self.bindings.insert(&pattern, &binding);
         }
         queues
     }
 
     pub(crate) fn unbind_consumer(&mut self, key: ConsumerKey, destination: &Destination) {
         for (pattern, binding) in consumer_bindings(self.config(), key, destination) {
-            self.bindings_mut().remove(&pattern, &binding);
+            self.bindings.remove(&pattern, &binding);
         }
     }
 
     /// Forwards the messages of the topics that match `pattern` to `mailbox`, the private topic of a mailbox.
     pub(crate) fn bind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
-        self.bindings_mut().insert(pattern, &Binding::Forward(mailbox.clone()));
+        self.bindings.insert(pattern, &Binding::Forward(mailbox.clone()));
     }
 
     pub(crate) fn unbind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
-        self.bindings_mut().remove(pattern, &Binding::Forward(mailbox.clone()));
+        self.bindings.remove(pattern, &Binding::Forward(mailbox.clone()));
     }
 
     /// Returns the wildcard consumers that match a queue.
     pub(crate) fn bound_consumers(&self, queue: &Destination) -> BTreeSet<ConsumerKey> {
         let mut consumers = BTreeSet::new();
-        self.bindings().for_each_match(queue, |binding| {
+        self.bindings.for_each_match(queue, |binding| {
             if let Binding::Consumer(key) = binding
                 && !is_internal(queue)
             {

@@ -37,7 +37,7 @@ impl Machine {
         destination: &Destination,
     ) -> Result<(), ProviderError> {
         let is_job = internal::is_job_queue(destination);
-        if !is_job && self.destinations.route_of(destination).is_some() {
+        if !is_job && self.destinations.find_for_send(destination).is_some() {
             return Ok(());
         }
         // The delivery of a scheduled message has no sender who could pay for its target.

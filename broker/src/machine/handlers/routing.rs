@@ -36,17 +36,19 @@ impl Machine {
         sender: ConnectionKey,
     ) -> Option<RoutedMessage> {
         let destination = message.headers().destination.as_ref()?;
-        let direct_target = match self.destinations.route_of(destination) {
-            Some(route) if route.is_direct => Some(route.target),
-            None if !destination.is_composite() && self.destinations.is_direct(destination) => {
-                Some(self.destinations.find_or_create(destination)?)
-            }
-            _ => None,
-        };
-        if let Some(target) = direct_target {
+        if !destination.is_composite() && !self.destinations.can_be_forwarded(destination) {
+            let target = match self.destinations.find_for_send(destination) {
+                Some(target) => target,
+                None => self.destinations.find_or_create(destination)?,
+            };
             return Some(self.route(message, target, sender));
         }
         let targets = self.resolve_targets(destination, &message);
+        if let [(target, header)] = targets.as_slice()
+            && header == destination
+        {
+            return Some(self.route(message, *target, sender));
+        }
         let message = if destination.is_physical() && targets.iter().any(|(_, header)| header != destination)
         {
             let (mut forwarded, source) = (Message::clone(&message), destination.to_string());
