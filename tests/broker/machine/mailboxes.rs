@@ -889,6 +889,27 @@ fn expired_message_of_a_mailbox_is_deleted_and_counted() {
 }
 
 #[test]
+fn filters_with_wildcards_in_different_positions_are_limited_across_mailboxes() {
+    let mut harness = Harness::new();
+    let (first, _) = open(&mut harness, "first", OpenMailbox { expiry: Duration::ZERO, ..durable() });
+    let (second, _) = open(&mut harness, "second", durable());
+    let shaped = |level: &str, wildcard: usize| {
+        let mut levels = [level; 128];
+        levels[wildcard] = "*";
+        filter(&levels.join("."))
+    };
+    for wildcard in 0..32 {
+        bind(&mut harness, first, shaped("a", wildcard));
+    }
+    bind(&mut harness, second, shaped("b", 0));
+    let outcome = harness.call(second.connection, bind_command(shaped("a", 32)));
+    assert!(matches!(outcome, Err(ProviderError::QuotaExceeded { .. })), "{outcome:?}");
+
+    disconnect(&mut harness, first.connection);
+    bind(&mut harness, second, shaped("a", 32));
+}
+
+#[test]
 fn filters_that_can_all_match_one_topic_are_limited() {
     let mut harness = Harness::new();
     let (mailbox, _) = open(&mut harness, "device", durable());

@@ -61,6 +61,7 @@ impl MailboxStep<'_> {
                 self.destinations.check_declared(&filter.topic)?;
                 if mailbox.filter(&key_of(filter)).is_none() {
                     mailbox.check_room_for_filter(self.clients.account(connection), filter)?;
+                    self.mailboxes.shapes.check_room(&self.clients.user(connection), &filter.topic)?;
                 }
                 let (Some(shared), Some(consumer)) =
                     (self.shared_name(connection, mailbox, filter), *consumer)
@@ -205,8 +206,15 @@ impl MailboxStep<'_> {
             (existing.map(|it| it.id), existing.is_some_and(|it| it.settings == settings));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shared = self.shared_name(connection, mailbox, &settings);
+        let user = if let Some(existing) = existing {
+            existing.user.clone()
+        } else {
+            let user = self.clients.user(connection);
+            self.mailboxes.shapes.add(&user, &settings.topic);
+            Some(user)
+        };
         let id = existing_id.unwrap_or_else(|| self.mailboxes.next_number());
-        let filter = Filter { id, settings, shared };
+        let filter = Filter { id, settings, shared, user };
         match &filter.shared {
             Some(shared) if existing_id.is_none() => self.mailboxes.join_group(shared),
             Some(_) => {}

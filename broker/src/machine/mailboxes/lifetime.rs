@@ -233,6 +233,9 @@ impl MailboxStep<'_> {
         queue: QueueKey,
         connection: Option<ConnectionKey>,
     ) {
+        if let Some(user) = &filter.user {
+            self.mailboxes.shapes.remove(user, &filter.settings.topic);
+        }
         if let Some(shared) = &filter.shared {
             if self.mailboxes.leave_group(shared)
                 && let Some(group) =

@@ -32,6 +32,8 @@ pub(crate) struct Filter {
     pub(crate) settings: MailboxFilter,
     /// The name of the group's shared subscription.
     pub(super) shared: Option<Arc<str>>,
+    /// The user whose shapes include this filter. `None` if it was recovered, because its fact names no user.
+    pub(super) user: Option<Arc<str>>,
 }
 
 impl Filter {
@@ -52,7 +54,7 @@ impl Filter {
             collects_offline: fields.bool()?,
             options: fields.u64()?,
         };
-        Ok(Self { id, settings, shared: fields.option(FieldReader::shared_text)? })
+        Ok(Self { id, settings, shared: fields.option(FieldReader::shared_text)?, user: None })
     }
 
     /// Returns the id under which advisories report the filter as a consumer. It is above the ids of real consumers.

@@ -9,6 +9,7 @@ mod commands;
 mod lifetime;
 mod mailbox;
 mod sends;
+mod shapes;
 mod wills;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -24,6 +25,7 @@ pub(crate) use self::commands::{Applied, Prerequisite};
 pub(crate) use self::lifetime::MailboxRequest;
 use self::mailbox::{Filter, Mailbox};
 pub(crate) use self::sends::is_transient;
+use self::shapes::FilterShapes;
 pub(crate) use self::wills::Will;
 use crate::machine::advisories::Advisories;
 use crate::machine::cache::MessageCache;
@@ -81,6 +83,7 @@ pub(crate) struct Mailboxes {
     wills: HashMap<u64, Box<Will>, DefaultHashBuilder>,
     /// The number of filters that refer to each group's shared subscription.
     members: LookupMap<Arc<str>, usize>,
+    shapes: FilterShapes,
     /// The topics that exist only because a connection with a mailbox has published to them, oldest first.
     transient_topics: VecDeque<Target>,
     /// The last number of a mailbox, filter or will.
