@@ -33,7 +33,9 @@ impl Machine {
             }
             Target::Topic(topic) => {
                 let has_recipient = !routed.copies.is_empty()
-                    || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
+                    || forwards
+                        .iter()
+                        .any(|it| matches!(it.target, Target::Queue(_)) || !it.copies.is_empty());
                 for (queue, copy) in std::mem::take(&mut routed.copies) {
                     self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
                 }
