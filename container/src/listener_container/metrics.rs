@@ -1,8 +1,6 @@
 //! The per-message metrics of a listener.
 
-use std::time::Duration;
-
-use metrics::{Counter, Histogram, counter, histogram};
+use metrics::{Counter, Histogram, IntoF64, counter, histogram};
 
 use super::DeliveryOutcome;
 
@@ -44,7 +42,7 @@ impl ListenerMetrics {
         }
     }
 
-    pub(super) fn record(&self, outcome: DeliveryOutcome, elapsed: Duration) {
+    pub(super) fn record(&self, outcome: DeliveryOutcome, seconds: impl IntoF64) {
         let counter = match outcome {
             DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener => &self.success,
             DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => &self.redelivered,
@@ -54,6 +52,6 @@ impl ListenerMetrics {
             DeliveryOutcome::Unsettled => &self.unsettled,
         };
         counter.increment(1);
-        self.duration.record(elapsed);
+        self.duration.record(seconds);
     }
 }

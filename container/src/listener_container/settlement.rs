@@ -7,6 +7,8 @@ use std::time::Instant;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Delivery, Error, Release};
+#[cfg(feature = "metrics")]
+use corriere_templates::telemetry::metrics::SecondsSince;
 use tracing::Span;
 
 use super::failure::{self, Failure};
@@ -73,7 +75,7 @@ pub(super) fn report(
         // Nothing would read the reports, which cost a copy of each message's ids.
         #[cfg(feature = "metrics")]
         for _ in deliveries {
-            shared.metrics.record(settlement.outcome, started_at.elapsed());
+            shared.metrics.record(settlement.outcome, SecondsSince(started_at));
         }
         shared.counters.handled.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
         return;

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;
 
 use corriere_core::Destination;
-use metrics::{Counter, Histogram, Label, counter, histogram};
+use metrics::{Counter, Histogram, IntoF64, Label, counter, histogram};
 use parking_lot::RwLock;
 
 /// The maximum number of destinations that get their own `destination` label value. Metrics recorders never
@@ -26,6 +26,16 @@ thread_local! {
 #[must_use]
 pub fn destination_labels(destination: &Destination) -> Vec<Label> {
     REGISTRY.series(destination).labels.clone()
+}
+
+/// The seconds since an instant, as the value for a histogram. The clock is read only if a recorder takes the value.
+#[derive(Clone, Copy, Debug)]
+pub struct SecondsSince(pub Instant);
+
+impl IntoF64 for SecondsSince {
+    fn into_f64(self) -> f64 {
+        self.0.elapsed().as_secs_f64()
+    }
 }
 
 /// A per-destination cache of metric handles. The cache avoids building labels and looking up metrics on
@@ -106,7 +116,7 @@ impl SendTimer {
 
     pub(super) fn finish(self, error_type: Option<&'static str>) {
         let (sent, duration) = self.series.handles.get_or_init(|| self.series.register());
-        duration.record(self.started_at.elapsed());
+        duration.record(SecondsSince(self.started_at));
         match error_type {
             None => sent.increment(1),
             Some(error_type) => {
