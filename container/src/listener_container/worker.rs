@@ -545,7 +545,8 @@ impl Drop for SubscribedGuard {
 /// deliveries, so a backlog is detected even when each handler call is short.
 #[derive(Debug, Default)]
 struct Backlog {
-    since: Option<Instant>,
+    /// The time at which the backlog counts as sustained, or `None` while the buffer is empty.
+    sustained_at: Option<Instant>,
     /// The number of other workers in the pool at the last check. If the number has grown, message groups
     /// should be rebalanced across the workers.
     peers: usize,
@@ -563,12 +564,12 @@ impl Backlog {
     /// restarts the timer, so that workers are added one at a time.
     fn is_sustained(&mut self, has_buffered: bool, now: Instant) -> bool {
         if !has_buffered {
-            self.since = None;
+            self.sustained_at = None;
             return false;
         }
-        let is_sustained = now.duration_since(*self.since.get_or_insert(now)) >= BACKLOG_THRESHOLD;
+        let is_sustained = now >= *self.sustained_at.get_or_insert_with(|| now + BACKLOG_THRESHOLD);
         if is_sustained {
-            self.since = Some(now);
+            self.sustained_at = Some(now + BACKLOG_THRESHOLD);
         }
         is_sustained
     }
