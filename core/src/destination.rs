@@ -232,8 +232,10 @@ impl FromStr for Destination {
 }
 
 impl PartialEq for Destination {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
-        self.kind == other.kind && self.name == other.name
+        // `Arc<str>` compares the bytes even of two clones.
+        self.kind == other.kind && (Arc::ptr_eq(&self.name, &other.name) || self.name == other.name)
     }
 }
 
