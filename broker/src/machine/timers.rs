@@ -14,6 +14,8 @@ use super::ids::{EntryKey, QueueKey};
 pub(crate) enum Timer {
     /// Times out a blocked send, identified by its arrival sequence number.
     SendTimeout(u64),
+    /// Lets reviews check the blocked send with this arrival number again.
+    RecheckSend(u64),
     Expiry(EntryKey),
     /// Checks the queue for expired messages whose entries are not in memory.
     PageExpiry(QueueKey),

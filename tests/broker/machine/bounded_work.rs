@@ -514,6 +514,26 @@ fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
 }
 
 #[test]
+fn blocked_send_with_many_recipients_is_not_checked_after_each_of_their_acks() {
+    let mut harness = one_message_per_queue();
+    let (connection, topic) = (harness.connect(), Destination::topic("VirtualTopic.t").unwrap());
+    let consumers: Vec<_> = (0..260)
+        .map(|n| harness.consumer(connection, &queue(&format!("Consumer.{n}.VirtualTopic.t")), window(1)))
+        .collect();
+    harness.send(connection, non_persistent(&topic, 1));
+    let blocked = harness.send(connection, non_persistent(&topic, 2));
+    harness.finish_postponed();
+    for consumer in consumers {
+        harness.ack(consumer, 1, 1, AckKind::Standard);
+    }
+    harness.finish_postponed();
+    assert_eq!(harness.outcome(blocked), None);
+
+    harness.advance(Duration::from_millis(10));
+    assert_eq!(harness.outcome(blocked), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
 fn many_blocked_sends_time_out_over_several_steps() {
     let mut harness = one_message_per_queue();
     let sends = block_many_sends(&mut harness, 200);

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::collections::LookupMap;
 use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, Timestamp};
 
@@ -101,6 +102,9 @@ pub(crate) struct Admission {
     for_memory: BlockedSends,
     /// Why the sends in `for_memory` are still blocked.
     shortage: Shortage,
+    /// The limits that last blocked the sends that are expensive to check, by arrival number. Reviews assume that such
+    /// a limit still applies, until `Timer::RecheckSend` removes it.
+    pub(crate) assumed_limits: LookupMap<u64, Limit>,
     /// Sends waiting for space in the store, and any later sends from the same producers.
     for_store: BlockedSends,
     /// The reason that the store gave for being full, or `None` if the store is accepting appends.

@@ -1,6 +1,7 @@
 //! Producer flow control: blocks sends while memory or the store is full.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
@@ -25,6 +26,12 @@ const REPORTED_DESTINATIONS: usize = 3;
 /// The review of blocked sends stops at `1 / REVIEW_DIVISOR` of the budget, because every client's commands restart it
 /// and need the rest for their dispatch.
 const REVIEW_DIVISOR: u64 = 8;
+
+/// The cost from which a blocked send is not checked in every review. Each acknowledgement starts a review, so the work
+/// for a send would otherwise grow with the square of its recipients.
+const EXPENSIVE_CHECK_COST: u64 = 256 * ADMISSION_COST;
+/// The time until such a send is checked again, as a multiple of the check's cost: 250 ms for 10,000 recipients.
+const RECHECK_DELAY_FACTOR: u64 = 25;
 
 impl Machine {
     /// Admits a new send unless it would overtake a blocked one. Otherwise returns the resource that it must wait for.
@@ -155,7 +162,15 @@ impl Machine {
             }
             self.context.budget().charge(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().claim_before(number).is_some();
-            let limit = match self.admit(&demand, is_memory_claimed) {
+            let assumed_limit = match self.admission.assumed_limits.get(&number) {
+                Some(Limit::BrokerMemory) if !is_memory_claimed && self.cache.fits(demand.size) => None,
+                limit => limit.copied(),
+            };
+            let admitted = match assumed_limit {
+                Some(limit) => Err(limit),
+                None => self.admit(&demand, is_memory_claimed),
+            };
+            let limit = match admitted {
                 // An older send that is leaving the store's wait queue goes first.
                 Ok(_) if self.admission.next_store_waiter().is_some_and(|older| older < number) => {
                     self.admission.recheck();
@@ -173,7 +188,10 @@ impl Machine {
                 }
                 shortage.bytes_needed = shortage.bytes_needed.max(Some(demand.size));
             }
-            shortage.sends.push_back((number, limit));
+            // No policy may drop or reject anything for a limit that is only assumed.
+            if assumed_limit.is_none() {
+                shortage.sends.push_back((number, limit));
+            }
             shortage.next = number + 1;
         }
         // The next review waits for a later step, so that the findings of this one are acted on first.
@@ -329,7 +347,9 @@ impl Machine {
                 continue;
             }
             let whole = blocked.demand.clone();
+            let spent_before = self.context.budget().spent();
             let demand = self.deciding_demand(&whole);
+            let check_cost = self.context.budget().spent() - spent_before;
             let policy = self.due_policy(&demand, limit);
             // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
             // Nor to the claim of a send that now fits, and that the next review admits.
@@ -370,6 +390,11 @@ impl Machine {
                     }
                     self.warn_full(&demand.destination, limit, "producer blocked");
                 }
+            }
+            if check_cost >= EXPENSIVE_CHECK_COST {
+                let delay = Duration::from_nanos(check_cost * RECHECK_DELAY_FACTOR);
+                self.admission.assumed_limits.insert(number, limit);
+                self.timers.insert(self.context.now().saturating_add(delay), Timer::RecheckSend(number));
             }
         }
         false

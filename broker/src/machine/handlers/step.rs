@@ -197,6 +197,7 @@ impl Machine {
         self.admission.recheck();
         match timer {
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
+            Timer::RecheckSend(number) => _ = self.admission.assumed_limits.remove(&number),
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) | Timer::Job(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
