@@ -14,6 +14,8 @@ use crate::crash::history::history;
 use crate::crash::runner::{FaultReport, crashes, run_with_fault};
 
 const HISTORY_LEN: usize = 90;
+/// How many further histories may run to reach a rare operation, such as the truncation for a large message.
+const SPARE_HISTORIES: u64 = 50;
 
 /// Runs the random history generated from `seed`, and injects `disk_fault` at the action with index
 /// `fault_start`. Panics if an invariant is violated.
@@ -40,12 +42,14 @@ fn run_case(
     }
 }
 
-/// Returns one random seed per history to run. By default, two histories run. If `CORRIERE_CASES` is set, the
-/// number of histories is its value divided by 500, rounded up.
-fn seeds() -> Vec<u64> {
-    let histories = env_u64("CORRIERE_CASES").map_or(2, |cases| cases.div_ceil(500));
+/// Returns the number of histories to run: `CORRIERE_CASES` divided by 500, and at least two.
+fn history_count() -> u64 {
+    env_u64("CORRIERE_CASES").unwrap_or(0).div_ceil(500).max(2)
+}
+
+fn history_seed(index: u64) -> u64 {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(1);
-    (0..histories).map(|history| Random::with_stream(seed ^ 0x0002_0000, history).next()).collect()
+    Random::with_stream(seed ^ 0x0002_0000, index).next()
 }
 
 /// Maps `number` to a crash mode. Consecutive numbers cycle through the modes.
@@ -62,7 +66,11 @@ fn crash_mode(number: u64) -> CrashMode {
 fn fail_each(operation: Operation) {
     let mut coverage = Coverage::default();
     let mut injected = 0;
-    for seed in seeds() {
+    for index in 0..history_count() + SPARE_HISTORIES {
+        if index >= history_count() && injected > 0 {
+            break;
+        }
+        let seed = history_seed(index);
         for fault_start in [0, HISTORY_LEN / 2] {
             for nth in 1.. {
                 let fault = Fault { operation, nth, error: ErrorKind::Other, persistent: nth % 2 == 0 };
@@ -105,7 +113,7 @@ fn no_data_is_lost_if_a_disk_read_fails() {
 fn full_disk_blocks_producers_but_not_consumers() {
     let step = if env_u64("CORRIERE_CASES").is_some_and(|cases| cases >= 500) { 512 } else { 4_096 };
     let mut coverage = Coverage::default();
-    for seed in seeds() {
+    for seed in (0..history_count()).map(history_seed) {
         for fault_start in [0, HISTORY_LEN / 2] {
             let needed =
                 run_case(seed, fault_start, DiskFault::FreeSpace(1 << 40), CrashMode::Process, &mut coverage)
