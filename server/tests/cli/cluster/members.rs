@@ -148,7 +148,8 @@ impl Members {
             &format!("127.0.0.1:{}", ports.admin),
         ]);
         command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
-        command.args(["--listen", &self.amqp_url(index)]);
+        // Proton's blocking producer sends no heartbeats while it waits for the end of a long fault.
+        command.arg(format!("--listen={}?wireFormat.idleTimeout=0", self.amqp_url(index)));
         command.args((0..self.ports.len()).map(|it| format!("--member={}={}", NAMES[it], self.address(it))));
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);
