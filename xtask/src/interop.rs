@@ -110,7 +110,7 @@ const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
-    install_missing(shell, |_| true)?;
+    install_packages(shell)?;
     thread::scope(|scope| {
         // Maven mostly waits for downloads, so it runs beside the other steps.
         let (maven_shell, target) = (shell.clone(), workspace.metadata.target_directory.as_std_path());
@@ -155,7 +155,6 @@ pub(crate) fn run_on_artemis(workspace: &Workspace) -> Result<()> {
 
 /// Repeats the RabbitMQ provider's tests on RabbitMQ 4.
 pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
-    install_missing(&workspace.shell, |package| matches!(package, "python3-pika" | "iproute2"))?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
@@ -188,9 +187,9 @@ pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     })
 }
 
-/// Installs PostgreSQL and RabbitMQ if they are missing.
-pub(crate) fn install_for_order_service(shell: &Shell) -> Result<()> {
-    install_missing(shell, |package| matches!(package, "postgresql" | "rabbitmq-server"))
+/// Installs all of [`PACKAGES`] that are missing.
+pub(crate) fn install_packages(shell: &Shell) -> Result<()> {
+    install_missing(shell, |_| true)
 }
 
 /// Installs what the feature `kafka` needs to compile. Without `apt-get`, the build itself reports what is missing.

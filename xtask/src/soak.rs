@@ -67,8 +67,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
     let chaos = workspace.test_group("chaos")?;
-    if cluster_faults > 0 {
-        interop::install_java_client(&workspace.shell)?;
+    if cluster_faults > 0 || minutes > 0 {
+        // These parts are longer runs of the tests in `interop`, with the same peers and clients.
+        interop::install_packages(&workspace.shell)?;
     }
     checks::check_feature_sets(workspace, &["", "embedded", "embedded,oidc", "embedded,ldap"])?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
@@ -131,7 +132,6 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         eprintln!(
             "\n==> order service with three sagas and 1,000 orders, and jobs with 30 kills, seed {first_seed}"
         );
-        interop::install_for_order_service(&workspace.shell)?;
         let test = [
             "--test=stress",
             "--",
