@@ -34,7 +34,7 @@ pub(crate) struct Runner {
     /// Run only the rows whose title contains this text; may be repeated.
     #[arg(long, value_name = "TEXT", requires = "brief")]
     matching: Vec<String>,
-    /// Number of times to repeat each row, unless `suite.toml` marks it `once`.
+    /// Number of times to repeat each row.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Directory for the report, its charts and the raw results.

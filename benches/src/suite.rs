@@ -71,8 +71,6 @@ pub(crate) struct Row {
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,
-    /// Whether only the first round measures the row, because it is slow or varies little.
-    pub(crate) once: bool,
     /// The name under which the report's conclusions quote the score, in braces.
     pub(crate) quoted_as: Option<String>,
 }
@@ -125,7 +123,7 @@ impl Section {
         if round == 1 {
             return self.commands();
         }
-        self.rows.iter().filter(|row| !row.once).flat_map(Row::commands).collect()
+        self.rows.iter().flat_map(Row::commands).collect()
     }
 
     /// Removes the charts, every measurement of another broker or client, and the rows that need the real
