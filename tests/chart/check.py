@@ -19,7 +19,7 @@ import time
 from pathlib import Path
 
 CORRIERE = Path(sys.argv[1]).resolve()
-CHART = Path(__file__).resolve().parents[2] / "server/deploy/chart"
+CHART = Path(__file__).resolve().parents[2] / "broker/server/deploy/chart"
 WORK = Path("/run/chart")
 GATEWAY = "10.99.0.1"
 TIMEOUT_SECONDS = 300

@@ -1,5 +1,5 @@
 # Input of `promtool test rules`. See `broker_metrics.rs`.
-rule_files: [../../server/deploy/alerts.yml]
+rule_files: [../../broker/server/deploy/alerts.yml]
 tests:
   - name: followers are silent, and the leader fails after 10 minutes
     interval: 1m

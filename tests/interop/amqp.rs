@@ -1,5 +1,5 @@
 //! Tests Qpid Proton against a broker with users, TLS and a journal. The protocol tests are in
-//! `transports/amqp`.
+//! `broker/protocols/amqp`.
 
 use std::process::Command;
 

@@ -65,7 +65,7 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
 fn every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data() {
     let mut script = Command::new("/usr/bin/python3");
     script.arg("interop/python/monitoring.py");
-    script.args([EXAMPLES_DIR.with_file_name("corriere"), workspace().join("server/deploy")]);
+    script.args([EXAMPLES_DIR.with_file_name("corriere"), workspace().join("broker/server/deploy")]);
     output_of(script.args([free_port().to_string(), free_port().to_string()]));
 }
 
@@ -78,7 +78,7 @@ fn sample_alerts_fire_on_failures_and_are_otherwise_silent() {
 #[test]
 fn every_sample_alert_has_a_test_case_and_links_to_its_runbook_entry() {
     let read = |path: &str| fs::read_to_string(workspace().join(path)).unwrap();
-    let (rules, runbook) = (read("server/deploy/alerts.yml"), read("docs/guide/runbook.md"));
+    let (rules, runbook) = (read("broker/server/deploy/alerts.yml"), read("docs/guide/runbook.md"));
     let cases = read("tests/interop/alert_cases.yml");
     let mut alerts = Vec::new();
     for rule in rules.split("- alert: ").skip(1) {

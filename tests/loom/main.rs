@@ -2,7 +2,7 @@
 
 #[path = "../../broker/src/runtime/effect_queue.rs"]
 mod effect_queue;
-#[path = "../../broker/journal/src/write/queue.rs"]
+#[path = "../../broker/stores/journal/src/write/queue.rs"]
 #[allow(dead_code, reason = "the model does not use the disk-full methods")]
 mod write_queue;
 

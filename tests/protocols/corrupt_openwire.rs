@@ -144,7 +144,7 @@ fn env_number(variable: &str) -> Option<usize> {
 /// passwords are stripped from the frames.
 fn conversations() -> Vec<Vec<Vec<u8>>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../transports/openwire/tests/recorded/conversation-v12.txt");
+        .join("../broker/protocols/openwire/tests/recorded/conversation-v12.txt");
     let text = std::fs::read_to_string(path).unwrap();
     let recorded = WireFormat { stack_traces: true, ..WireFormat::default() };
     let mut conversations: Vec<Vec<Vec<u8>>> = Vec::new();

@@ -88,7 +88,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => return Vec::new(),
         _ if directory == Some("providers") => (&[CORE, NET, KIT], &[]),
-        _ if directory == Some("transports") => (&[CORE, NET], &[]),
+        _ if matches!(directory, Some("protocols" | "network")) => (&[CORE, NET], &[]),
         _ => return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())],
     };
     package

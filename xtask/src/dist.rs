@@ -35,7 +35,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         Some(path) => std::path::absolute(path)?,
         None => target.join("packages"),
     };
-    let mut script = cmd!(shell, "bash server/deploy/package.sh {binary} {output}");
+    let mut script = cmd!(shell, "bash broker/server/deploy/package.sh {binary} {output}");
     if options.fast {
         script = script.arg("--fast");
     }
@@ -46,7 +46,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     let (shell, target) = (&workspace.shell, workspace.metadata.target_directory.as_std_path());
     let compose = find_or_install(workspace, "docker-compose", "docker-compose")?;
-    cmd!(shell, "{compose} --file server/deploy/compose/compose.yaml config --quiet").run()?;
+    cmd!(shell, "{compose} --file broker/server/deploy/compose/compose.yaml config --quiet").run()?;
     let actionlint = find_or_install(workspace, "actionlint", "actionlint=1.7")?;
     cmd!(shell, "{actionlint} .github/workflows/ci.yml").run()?;
 

@@ -1,4 +1,4 @@
-//! Runs the entry points of the fuzz targets on random mutations of the inputs in `fuzz/seeds`.
+//! Runs the entry points of the fuzz targets on random mutations of the inputs in `tests/fuzz/seeds`.
 
 use std::path::Path;
 use std::{fs, panic};
@@ -8,8 +8,7 @@ use corriere_tests::random::{Random, env_u64};
 const ROUNDS: usize = 10_000;
 
 fn run(target: &str, fuzz: fn(&[u8])) {
-    let files =
-        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target)).unwrap();
+    let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target)).unwrap();
     let mut seeds: Vec<_> = files.map(|file| fs::read(file.unwrap().path()).unwrap()).collect();
     seeds.sort();
     let mut random = Random::new(env_u64("CORRIERE_SEED").unwrap_or(1));
