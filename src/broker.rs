@@ -20,10 +20,13 @@
 pub use corriere_broker::{
     BranchState, BranchStatus, Broker, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStats,
     DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,
-    QueueCursor, QueueError, QueueHandle, Resolution, StartError, WaitReason, all,
+    QueueCursor, QueueHandle, Resolution, StartError, WaitReason, all,
 };
+#[cfg(feature = "openwire")]
+pub use corriere_broker_host::BindError;
+#[cfg(feature = "sql")]
+pub use corriere_broker_host::SqlStoreError;
+pub use corriere_broker_host::{BrokerAccess, BrokerError};
 pub use corriere_core::provider::RemotePeer;
 pub use corriere_journal::OpenError;
-#[cfg(feature = "openwire")]
-pub use corriere_net::BindError;
 pub use corriere_store::{DiskUsage, LifetimeStats, ScrubStatus, StoreError, StoredId, SubscriptionName};

@@ -27,7 +27,7 @@
 //! ```
 
 pub use corriere_core::client::{ListenerFailure, Messages};
-pub use corriere_core::error::{UrlError, UrlOptionError};
+pub use corriere_core::error::{QueueError, UrlError, UrlOptionError};
 pub use corriere_core::id::MessageIdError;
 pub use corriere_core::provider::{
     Capabilities, Capability, Cause, CauseKind, MemoryHolder, ProviderError, SubscriptionKind,

@@ -19,3 +19,5 @@ pub use corriere_container::observability::continue_trace;
 pub use corriere_container::observability::{
     ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, LogWriter, log_filter,
 };
+#[cfg(feature = "prometheus")]
+pub use corriere_observability::ManagementAccess;

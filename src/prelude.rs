@@ -2,6 +2,8 @@
 //!
 //! `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your dependencies.
 
+#[cfg(feature = "embedded")]
+pub use corriere_broker_host::BrokerAccess;
 pub use corriere_container::application::{Application, Error};
 pub use corriere_container::beans::Bean;
 pub use corriere_container::job::Occurrence;
@@ -13,13 +15,15 @@ pub use corriere_container::listener::{
 };
 #[cfg(feature = "sql")]
 pub use corriere_container::saga::Saga;
-#[cfg(feature = "testing")]
-pub use corriere_container::testing::TestApp;
 pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
 pub use corriere_macros::{jms_listener, jms_listeners};
+#[cfg(feature = "prometheus")]
+pub use corriere_observability::ManagementAccess;
 #[cfg(feature = "sql")]
 pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
 #[cfg(feature = "protobuf")]
 pub use corriere_templates::Proto;
 pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
+#[cfg(feature = "testing")]
+pub use corriere_testing::TestApp;
 pub use serde::{Deserialize, Serialize};

@@ -2,8 +2,6 @@
 //! with the [`Inbox`]. A [`saga`](macro@crate::saga) builds on both.
 
 pub use corriere_container::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
-#[cfg(feature = "embedded")]
-pub use corriere_sql::store::SqlStoreError;
 pub use corriere_sql::{
     BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,
     SqlError, sqlx,

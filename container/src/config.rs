@@ -3,15 +3,12 @@
 //! Load a [`Document`] and pass it to an application, or read it into a [`Configuration`].
 
 pub use corriere_config::{
-    AckMode, AckModeError, ApplicationConfig, BatchSettings, BeanConfig, BridgeConfig, BridgeDirection,
-    CircuitBreakerSettings, ClientTlsConfig, Concurrency, ConcurrencyError, ConfigError, Configuration,
-    ConnectionFactoryConfig, DataSourceConfig, DeadLetterConfig, Destinations, Document, EffectiveConfig,
-    EmbeddedBrokerConfig, ExplicitKeys, ForwardConfig, FullPolicyConfig, IdempotentSettings, LdapConfig,
-    ListenerConfig, ListenerContainerConfig, ListenerOptions, Location, LoginConfig, ManagementConfig,
-    MessageConverterConfig, Named, NetworkConfig, OidcConfig, Origin, PatternConfig, PermissionConfig,
-    PolicyConfig, PrefetchConfig, Preset, RateLimitSettings, ReplicationConfig, ReplyConfig, Setting,
-    StoreConfig, TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, VirtualTopicConfig,
-    json_schema, parse_duration,
+    AckMode, AckModeError, ApplicationConfig, BatchSettings, BeanConfig, CircuitBreakerSettings,
+    ClientTlsConfig, Concurrency, ConcurrencyError, ConfigError, Configuration, ConnectionFactoryConfig,
+    DataSourceConfig, Destinations, Document, EffectiveConfig, ExplicitKeys, IdempotentSettings,
+    ListenerConfig, ListenerContainerConfig, ListenerOptions, Location, ManagementConfig,
+    MessageConverterConfig, Named, Origin, PrefetchConfig, Preset, RateLimitSettings, ReplyConfig, Setting,
+    TemplateConfig, UnknownDestination, UserKeys, json_schema, parse_duration,
 };
 pub(crate) use corriere_config::{
     ConfigErrors, DEFAULT_CONTAINER, DEFAULT_TEMPLATE, ListenerDefaults, MASK, boolean, external_redaction,

@@ -5,6 +5,10 @@ pub mod application;
 pub mod asyncapi;
 pub mod beans;
 pub mod config;
+#[doc(hidden)]
+pub mod extension;
+#[doc(hidden)]
+pub mod harness;
 pub mod job;
 pub mod listener;
 pub mod listener_container;
@@ -12,16 +16,6 @@ pub mod middleware;
 pub mod observability;
 #[cfg(feature = "sql")]
 pub mod saga;
-#[cfg(feature = "testing")]
-pub mod testing;
-
-// Links the crate, which registers its URL schemes.
-#[cfg(feature = "kafka")]
-use corriere_kafka as _;
-#[cfg(feature = "nats")]
-use corriere_nats as _;
-#[cfg(feature = "rabbitmq")]
-use corriere_rabbitmq as _;
 
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]
@@ -49,6 +43,4 @@ pub mod __private {
         SagaCall, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput, TimeoutArgument, current_state,
         upgrade_state,
     };
-    #[cfg(feature = "testing")]
-    pub use crate::testing::run_test;
 }

@@ -26,6 +26,10 @@ pub mod attempts;
 #[doc(hidden)]
 pub mod broker_url;
 #[doc(hidden)]
+pub mod cargo_feature;
+#[doc(hidden)]
+pub mod codec;
+#[doc(hidden)]
 pub mod collections;
 #[doc(hidden)]
 pub mod log;

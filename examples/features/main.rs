@@ -7,6 +7,7 @@ mod demos;
 
 use clap::Parser;
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::core::ConnectionFactory;
 
 #[derive(Parser)]

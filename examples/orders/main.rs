@@ -4,8 +4,7 @@
 //! The service runs until you press Ctrl-C. With `--once`, it exits after sending the first confirmation
 //! e-mail.
 
-// In your project, write `#[cfg(test)]`, and enable `corriere/testing` under `[dev-dependencies]`.
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 mod tests;
 
 use std::fs::{self, File};

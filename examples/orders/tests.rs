@@ -1,4 +1,4 @@
-//! Run these tests with `cargo test -p corriere-examples --example orders --features testing`.
+//! Run these tests with `cargo test --example orders`.
 
 use std::fs;
 

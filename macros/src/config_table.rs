@@ -21,13 +21,13 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
     let mut result = quote!(Self { #(#names: #values?),* });
     result = if options.flag("finish") { quote!(#result.finish(table)) } else { quote!(Some(#result)) };
     let mut output = quote! {
-        impl crate::table::Table for #ty {
-            const KEYS: &'static [crate::schema::KeySchema] = {
-                const PARTS: &[&[crate::schema::KeySchema]] = &[#(#keys),*];
-                &crate::schema::concat::<{ crate::schema::total_length(PARTS) }>(PARTS)
+        impl ::corriere_config::table::Table for #ty {
+            const KEYS: &'static [::corriere_config::schema::KeySchema] = {
+                const PARTS: &[&[::corriere_config::schema::KeySchema]] = &[#(#keys),*];
+                &::corriere_config::schema::concat::<{ ::corriere_config::schema::total_length(PARTS) }>(PARTS)
             };
 
-            fn read(table: &crate::reader::TableReader<'_>) -> Option<Self> {
+            fn read(table: &::corriere_config::reader::TableReader<'_>) -> Option<Self> {
                 // Read every field before giving up, so that all errors are reported.
                 #(let #values = #reads;)*
                 #result
@@ -38,7 +38,7 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
         output.extend(quote! {
             impl Default for #ty {
                 fn default() -> Self {
-                    crate::table::defaults()
+                    ::corriere_config::table::defaults()
                 }
             }
         });
@@ -49,15 +49,15 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
         output.extend(quote! {
             const _: () = {
                 #[allow(unsafe_code, reason = "linkme uses `link_section`")]
-                #[linkme::distributed_slice(crate::schema::TABLES)]
-                static SCHEMA: crate::schema::TableSchema = crate::schema::TableSchema {
+                #[linkme::distributed_slice(::corriere_config::schema::TABLES)]
+                static SCHEMA: ::corriere_config::schema::TableSchema = ::corriere_config::schema::TableSchema {
                     name: #name,
-                    shape: crate::schema::Shape::#shape,
+                    shape: ::corriere_config::schema::Shape::#shape,
                     description: #description,
-                    keys: <#ty as crate::table::Table>::KEYS,
+                    keys: <#ty as ::corriere_config::table::Table>::KEYS,
                 };
                 #[cfg(all(windows, target_env = "gnu"))]
-                inventory::submit!(crate::schema::LinkerRoot { _schema: &SCHEMA });
+                inventory::submit!(::corriere_config::schema::LinkerRoot { _schema: &SCHEMA });
             };
         });
     }
@@ -82,12 +82,15 @@ fn field(field: &Field) -> Result<FieldCode> {
         return Ok(FieldCode { keys: None, read: quote!(Some(#function(table))) });
     }
     if options.flag("flatten") {
-        let mut keys = quote!(<#ty as crate::table::Table>::KEYS);
+        let mut keys = quote!(<#ty as ::corriere_config::table::Table>::KEYS);
         if options.flag("inherited") {
-            keys = quote!(&crate::schema::inherited::<{ #keys.len() }>(#keys));
+            keys = quote!(&::corriere_config::schema::inherited::<{ #keys.len() }>(#keys));
         }
         options.reject_rest()?;
-        return Ok(FieldCode { keys: Some(keys), read: quote!(<#ty as crate::table::Table>::read(table)) });
+        return Ok(FieldCode {
+            keys: Some(keys),
+            read: quote!(<#ty as ::corriere_config::table::Table>::read(table)),
+        });
     }
 
     let name = match options.value("name") {
@@ -95,7 +98,7 @@ fn field(field: &Field) -> Result<FieldCode> {
         None => ident.to_string().into_token_stream(),
     };
     let description = description(&field.attrs, ident)?;
-    let mut key = quote!(crate::field::key::<#ty>(#name, #description));
+    let mut key = quote!(::corriere_config::field::key::<#ty>(#name, #description));
     for option in options.0 {
         key.extend(match option {
             Meta::Path(method) => quote!(.#method()),
@@ -110,7 +113,7 @@ fn field(field: &Field) -> Result<FieldCode> {
             Meta::List(list) => return Err(Error::new_spanned(list, "expected `name` or `name = value`")),
         });
     }
-    let read = quote!(<#ty as crate::field::Field>::read(table, <Self as crate::table::Table>::key(#name)));
+    let read = quote!(<#ty as ::corriere_config::field::Field>::read(table, <Self as ::corriere_config::table::Table>::key(#name)));
     Ok(FieldCode { keys: Some(quote!(&[#key])), read })
 }
 

@@ -123,7 +123,14 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// The constant `DEFS` is the group of the saga's listeners.
 #[proc_macro_attribute]
 pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
-    listener::saga::expand(arguments.into(), &item.into(), cfg!(feature = "sql")).into()
+    listener::saga::expand(arguments.into(), &item.into(), true).into()
+}
+
+/// Declares a saga. It needs the feature `sqlite`, `postgres` or `mysql`, which this build lacks.
+// The facade chooses between the two macros, because a feature of this crate would recompile every crate above it.
+#[proc_macro_attribute]
+pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> TokenStream {
+    listener::saga::expand(arguments.into(), &item.into(), false).into()
 }
 
 /// Registers an async function as a recurring job. One instance of the application handles each occurrence.
@@ -203,7 +210,13 @@ pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     test_attribute::expand(arguments.into(), &item.into()).into()
 }
 
-/// Declares the keys of a configuration table. It works only inside `corriere-config`, which documents it.
+/// Declares a test with its own application. It needs the feature `testing`, which this build lacks.
+#[proc_macro_attribute]
+pub fn test_without_kit(_arguments: TokenStream, _item: TokenStream) -> TokenStream {
+    test_attribute::expand_without_kit().into()
+}
+
+/// Declares the keys of a configuration table. `corriere-config` documents it.
 #[doc(hidden)]
 #[proc_macro_derive(Table, attributes(table, key))]
 pub fn table(item: TokenStream) -> TokenStream {

@@ -6,12 +6,6 @@ use syn::{Error, FnArg, ItemFn};
 
 /// Generates a test that calls the function with a new `TestApp`. Invalid input expands to a compile error.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
-    if !cfg!(feature = "testing") {
-        // Omit the function, which would cause further errors about the missing `TestApp`.
-        let message = "`#[corriere::test]` requires the `testing` feature; add `corriere` with \
-                       `features = [\"testing\"]` to `[dev-dependencies]`";
-        return quote! { #[cfg(test)] ::core::compile_error!(#message); };
-    }
     match parse(arguments, item) {
         Ok(function) => {
             let ItemFn { attrs, vis, sig, block, .. } = &function;
@@ -30,6 +24,14 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
             quote! { #error #item }
         }
     }
+}
+
+/// Generates the error for a build without the test kit. Omits the function, which would cause further errors about the
+/// missing `TestApp`.
+pub(crate) fn expand_without_kit() -> TokenStream {
+    let message = "`#[corriere::test]` requires the `testing` feature; add `corriere` with \
+                   `features = [\"testing\"]` to `[dev-dependencies]`";
+    quote! { #[cfg(test)] ::core::compile_error!(#message); }
 }
 
 fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {

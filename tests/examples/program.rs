@@ -22,7 +22,7 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     // The test binary is in `<target>/<profile>/deps`.
     let test = env::current_exe().unwrap();
     let profile = test.ancestors().nth(2).unwrap();
-    let name = profile.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
+    let name = profile.file_name().filter(|name| *name != "debug").unwrap_or("test".as_ref());
     // Cargo sets these variables for the test. Some build scripts watch them, so inheriting them would rebuild
     // those dependencies here, and once more in the next build.
     let environment = env::vars_os().filter(|(name, _)| {
@@ -30,11 +30,7 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
         !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
     });
     // The selection gives the libraries the features that they have in this test, so that they are not rebuilt.
-    let packages: &[&str] = if cfg!(feature = "extended") {
-        &["--workspace"]
-    } else {
-        &["--package=corriere-tests", "--package=corriere-examples", "--no-default-features"]
-    };
+    let packages: &[&str] = if cfg!(feature = "extended") { &["--workspace", "--all-features"] } else { &[] };
     let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["build", "--quiet"])
         .args(packages)

@@ -1,4 +1,4 @@
-//! Tests of the framework: listener containers and templates. `optional.rs` has the optional features.
+//! Tests of the framework: listener containers, templates and the configuration schema. `optional.rs` has the optional features.
 //!
 //! Every `#[jms_listener]` in this binary is registered in one list, so an application must select its listeners with
 //! `listeners(…)`. The directories `application` and `config` are separate binaries, because their tests depend on
@@ -7,4 +7,5 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod listeners;
+mod schema;
 mod templates;

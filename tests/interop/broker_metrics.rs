@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::eventually;
 use corriere_tests::free_port;

@@ -6,6 +6,7 @@ mod listeners;
 use std::process::Command;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_tests::client_helpers::{queue, wait_until};
 
 use crate::external::{address, output_of};

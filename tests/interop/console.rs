@@ -8,9 +8,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use corriere::prelude::*;
 use corriere_admin::model::MemberInfo;
-use corriere_container::application::{Cluster, MemberError};
-use corriere_container::config::ReplicationConfig;
-use corriere_container::observability::{MemberState, ObservedMember};
+use corriere_broker_host::config::ReplicationConfig;
+use corriere_broker_host::{Cluster, MemberError, MemberState};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::MessageStore;
@@ -121,14 +120,12 @@ async fn operator_can_find_retry_and_abort_a_saga_instance() {
 #[derive(Debug)]
 struct FakeCluster;
 
-impl ObservedMember for FakeCluster {
+#[async_trait::async_trait]
+impl Cluster for FakeCluster {
     fn state(&self) -> MemberState {
         MemberState { is_leader: true, ..MemberState::default() }
     }
-}
 
-#[async_trait::async_trait]
-impl Cluster for FakeCluster {
     fn check(&self, _: &ReplicationConfig) -> Result<(), String> {
         Ok(())
     }
@@ -168,7 +165,7 @@ async fn operator_sees_the_role_state_and_lag_of_each_member() {
         .data_directory(directory.path())
         .set("broker.store.max_file_length", "1MiB")
         .set("broker.replication.node", "mq1");
-    let app = builder.cluster(Arc::new(FakeCluster)).start().await.unwrap();
+    let app = builder.extension_argument(Arc::new(FakeCluster) as Arc<dyn Cluster>).start().await.unwrap();
     run_script(&app, "cluster");
     app.stop().await;
 }

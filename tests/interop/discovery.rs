@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::observability::HealthStatus;
+use corriere::observability::ManagementAccess;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Session};
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::certificates::Certificates;

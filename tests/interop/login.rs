@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_core::{Connection, ConnectionFactory, Error};
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;

@@ -1,6 +1,7 @@
 //! Tests password authentication and TLS with the Java client.
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_tests::certificates::Certificates;
 
 use crate::java;

@@ -1,5 +1,6 @@
 //! Tests the `udp://` acceptor with ActiveMQ's Java client.
 
+use corriere::broker::BrokerAccess;
 use corriere_core::provider::AcknowledgeMode;
 use corriere_core::{ConnectionFactory, Message, SendOptions};
 use corriere_tests::admin_client::admin_application;

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_tests::client_helpers::{queue, wait_until};
 
 use crate::external::{address, output_of};

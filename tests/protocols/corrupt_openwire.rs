@@ -15,8 +15,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_activemq::{Structure, WireFormat};
 use corriere_net::driver::Limits;
-use corriere_openwire::{Structure, WireFormat};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -144,7 +144,7 @@ fn env_number(variable: &str) -> Option<usize> {
 /// passwords are stripped from the frames.
 fn conversations() -> Vec<Vec<Vec<u8>>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../broker/protocols/openwire/tests/recorded/conversation-v12.txt");
+        .join("../providers/activemq/tests/recorded/conversation-v12.txt");
     let text = std::fs::read_to_string(path).unwrap();
     let recorded = WireFormat { stack_traces: true, ..WireFormat::default() };
     let mut conversations: Vec<Vec<Vec<u8>>> = Vec::new();

@@ -13,7 +13,7 @@ use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, RedeliveryPolicy};
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 use corriere_templates::JmsTemplate;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;

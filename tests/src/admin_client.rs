@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corriere::broker::BrokerAccess;
 use corriere::{Application, ApplicationBuilder};
 use serde_json::{Value, json};
 use ureq::http::{Request, Response};

@@ -28,5 +28,6 @@ pub mod udp_proxy;
 // Defined in `rabbitmq` because the benchmarks include that file on its own.
 pub use rabbitmq::free_port;
 
-#[cfg(doctest)]
+// The guide uses the optional features.
+#[cfg(all(doctest, feature = "extended"))]
 mod docs;

@@ -1,4 +1,4 @@
-//! `cargo xtask test`, `test-extended` and `lint`: the checks that need only compilers.
+//! `cargo xtask test-extended` and `lint`: the checks that need only compilers.
 
 use std::time::Instant;
 
@@ -8,12 +8,6 @@ use clap::{Args, ValueEnum};
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
 use crate::{api, cycles, dependencies, platforms, source};
-
-#[derive(Debug, Args)]
-pub(crate) struct TestOptions {
-    /// Run only the tests whose names contain one of these strings.
-    filters: Vec<String>,
-}
 
 #[derive(Debug, Args)]
 pub(crate) struct ExtendedOptions {
@@ -45,8 +39,8 @@ enum Lint {
     Lockfile,
     /// Check source formatting.
     Fmt,
-    /// Check that each crate depends only on crates in lower layers, and that the broker state machine does
-    /// no I/O.
+    /// Check that each crate depends only on crates in lower layers, that the framework builds without the broker, and that
+    /// the broker state machine does no I/O.
     Layering,
     /// Check that sibling modules do not import each other in a cycle.
     Cycles,
@@ -63,10 +57,6 @@ enum Lint {
     /// Check that the API documentation builds without warnings, that its examples import only the facade, and
     /// that its signatures match their snapshot.
     Docs,
-}
-
-pub(crate) fn test(workspace: &Workspace, options: &TestOptions) -> Result<()> {
-    run_tests(Tier::Basic.cargo_test(workspace).arg("--").args(&options.filters))
 }
 
 pub(crate) fn test_extended(workspace: &Workspace, options: &ExtendedOptions) -> Result<()> {
@@ -127,16 +117,16 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         Lint::CrateBudget => dependencies::check_budget(workspace)?,
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
-            let features = "corriere-examples/protocols,corriere-examples/testing";
-            workspace
-                .cargo(&format!("clippy --workspace --all-targets --features {features} -- -D warnings"))
-                .run()?;
+            workspace.cargo("clippy --workspace --all-targets --all-features -- -D warnings").run()?;
             // The workspace has all features. This build lacks the broker, and the one for Windows lacks SQL.
             check_feature_sets(workspace, &["openwire,postgres"])?;
         }
         Lint::Windows => platforms::check(workspace, platforms::WINDOWS)?,
         Lint::Docs => {
-            workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
+            workspace
+                .cargo("doc --workspace --all-features --no-deps")
+                .env("RUSTDOCFLAGS", "-D warnings")
+                .run()?;
             api::check(workspace)?;
         }
     }

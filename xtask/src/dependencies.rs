@@ -2,123 +2,143 @@
 //! of dependencies stays within a limit.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::{Result, ensure};
-use cargo_metadata::{DependencyKind, Package};
+use cargo_metadata::{Dependency, DependencyKind, Package};
 
 use crate::workspace::{Workspace, report_violations};
 
 /// Maximum number of crates in a default build of `corriere`, including build dependencies.
 const MAX_CRATES: usize = 100;
 
-const CORE: &str = "corriere-core";
-const STORE: &str = "corriere-store";
-const JOURNAL: &str = "corriere-journal";
-const BROKER: &str = "corriere-broker";
-const TEMPLATES: &str = "corriere-templates";
-const CONFIG: &str = "corriere-config";
-const NET: &str = "corriere-net";
-const ADMIN: &str = "corriere-admin";
-const OPENWIRE: &str = "corriere-openwire";
-const SQL: &str = "corriere-sql";
-const REPLICATION: &str = "corriere-replication";
-const STOMP: &str = "corriere-stomp";
-const AMQP: &str = "corriere-amqp";
-const MQTT: &str = "corriere-mqtt";
-const HTTP: &str = "corriere-http";
-const XMPP: &str = "corriere-xmpp";
-const RABBITMQ: &str = "corriere-rabbitmq";
-const NATS: &str = "corriere-nats";
-const KAFKA: &str = "corriere-kafka";
-const KIT: &str = "corriere-provider-kit";
-const CONFORMANCE: &str = "corriere-conformance";
-const BRIDGE: &str = "corriere-bridge";
-const DISCOVERY: &str = "corriere-discovery";
-const CONTAINER: &str = "corriere-container";
-const MACROS: &str = "corriere-macros";
 const FACADE: &str = "corriere";
 
+/// The directory of the broker's half.
+const BROKER: &str = "broker";
+
+/// What each crate may depend on, by directory. The first matching row applies. `*` stands for any directory within.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("core", &[]),
+    ("macros", &[]),
+    ("templates", &["core"]),
+    ("core/config", &["core", "macros", "templates"]),
+    ("core/*", &["core"]),
+    ("container", &["core", "core/config", "templates", "container/sql"]),
+    ("container/sql", &["core", "core/database", "templates"]),
+    ("container/testing", &["core", "templates", "container", "container/*", "broker", "broker/*"]),
+    ("container/*", &["core", "core/*", "templates", "container"]),
+    ("providers/*", &["core", "core/socket", "core/tls", "providers/kit"]),
+    ("broker", &["core", "broker/stores/interface"]),
+    ("broker/stores/interface", &["core"]),
+    (
+        "broker/stores/replication",
+        &["core", "broker/stores/interface", "broker/stores/journal", "broker/protocols/net"],
+    ),
+    ("broker/stores/*", &["core", "core/database", "broker/stores/interface", "broker/stores/journal"]),
+    ("broker/protocols/net", &["core", "core/socket", "core/tls"]),
+    // The acceptor shares its codec with the client.
+    ("broker/protocols/openwire", &["core", "core/socket", "providers/activemq", "broker/protocols/net"]),
+    ("broker/protocols/*", &["core", "broker/protocols/net"]),
+    ("broker/network/*", &["core"]),
+    ("broker/admin", &["core", "broker", "broker/stores/interface", "broker/protocols/net"]),
+    (
+        "broker/host",
+        &[
+            "core",
+            "core/config",
+            "templates",
+            "container",
+            "container/sql",
+            "providers/activemq",
+            "broker",
+            "broker/*",
+        ],
+    ),
+    ("broker/server", &["*"]),
+    ("", &["*"]),
+    ("examples", &[""]),
+    ("examples/*", &[""]),
+    ("benches", &["*"]),
+    ("tests", &["*"]),
+    ("tests/*", &[]),
+    ("xtask", &[]),
+];
+
+/// The features with which a service uses another broker or a database. They must not add a crate of our broker.
+const BROKERLESS_FEATURES: &str =
+    "kafka,nats,rabbitmq,openwire,tls,postgres,mysql,sqlite,prometheus,opentelemetry";
+
+/// Pairs of sets of features, of which the second must only add crates to the first.
+const ADDITIONS: &[(&str, &str)] = &[
+    ("", "embedded"),
+    ("embedded", "testing"),
+    ("openwire", "openwire,testing"),
+    ("kafka", "kafka,testing"),
+];
+
 pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
+    let root = workspace.metadata.workspace_root.as_std_path();
     let mut violations = Vec::new();
     for package in &workspace.metadata.packages {
-        violations.extend(layer_violations(package));
-        if [CONTAINER, FACADE].contains(&package.name.as_str()) {
-            violations.extend(feature_violations(package));
+        violations.extend(layer_violations(root, package));
+    }
+    report_violations("crates may depend only on lower layers", &violations)?;
+
+    let tree = |features: &str| {
+        let command = workspace.cargo("tree -p corriere --no-default-features -e normal,build --prefix none");
+        command.args(["--features", features, "--format", "{p}: {f}"]).quiet().read()
+    };
+    let broker = format!("({}", root.join(BROKER).display());
+    let linked = tree(BROKERLESS_FEATURES)?;
+    let linked: BTreeSet<_> =
+        linked.lines().filter(|line| line.contains(&broker)).map(str::to_owned).collect();
+    report_violations("a service on another broker must not compile ours", &Vec::from_iter(linked))?;
+
+    let mut violations = Vec::new();
+    for (before, after) in ADDITIONS {
+        for name in rebuilt_crates(&tree(before)?, &tree(after)?) {
+            violations.push(format!("`{after}` changes the features that `{before}` gives {name}"));
         }
     }
-    let tree = workspace
-        .cargo("tree -p corriere --no-default-features --features sqlite -e normal --prefix none")
-        .read()?;
-    for (name, _) in parse_tree(&tree) {
-        if [BROKER, JOURNAL].contains(&name) {
-            violations.push(format!("`{FACADE}` depends on `{name}` even without the `embedded` feature"));
+    report_violations("the broker and the test kit must only add crates", &violations)
+}
+
+/// Returns an error message for each dependency of `package` that violates [`LAYERS`]. Dev-dependencies are exempt.
+fn layer_violations(root: &Path, package: &Package) -> Vec<String> {
+    let name = &package.name;
+    let directory = package.manifest_path.as_std_path().parent().unwrap_or(root);
+    let matches = |pattern: &str, directory: &Path| match pattern.strip_suffix('*') {
+        Some(parent) => directory.starts_with(root.join(parent)),
+        None => directory == root.join(pattern),
+    };
+    let Some((_, allowed)) = LAYERS.iter().find(|(pattern, _)| matches(pattern, directory)) else {
+        return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())];
+    };
+    let mut violations = Vec::new();
+    for dependency in package.dependencies.iter().filter(|it| it.kind != DependencyKind::Development) {
+        let is_allowed = match &dependency.path {
+            Some(path) => allowed.iter().any(|pattern| matches(pattern, path.as_std_path())),
+            None => directory != root.join("container") || !opens_sockets(dependency),
+        };
+        if !is_allowed {
+            violations.push(format!("`{name}` must not depend on `{}`", dependency.name));
         }
     }
-    report_violations("crates may depend only on lower layers", &violations)
+    violations
 }
 
-/// Returns an error message for each dependency of `package` that violates the workspace's layering rules.
-/// Dev-dependencies are exempt.
-fn layer_violations(package: &Package) -> Vec<String> {
-    let name = package.name.as_str();
-    let directory = package.manifest_path.iter().nth_back(2);
-    let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
-        CORE | MACROS | "xtask" | "corriere-ui-tests" | "corriere-workspace-hack" => (&[], &[]),
-        STORE | TEMPLATES | NET | KIT | CONFORMANCE => (&[CORE], &[]),
-        BROKER | JOURNAL => (&[CORE, STORE], &[]),
-        CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
-        SQL => (&[CORE, STORE, TEMPLATES], &[JOURNAL]),
-        ADMIN => (&[CORE, STORE, BROKER, NET], &[]),
-        REPLICATION => (&[CORE, STORE, JOURNAL, NET], &[]),
-        CONTAINER => (
-            &[CORE, TEMPLATES, CONFIG],
-            &[
-                STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, MQTT, HTTP, XMPP, RABBITMQ,
-                NATS, KAFKA, BRIDGE, DISCOVERY,
-            ],
-        ),
-        FACADE => (
-            &[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS],
-            &[STORE, JOURNAL, BROKER, NET, ADMIN, SQL, KIT, CONFORMANCE],
-        ),
-        "corriere-server" => {
-            (&[CORE, STORE, JOURNAL, BROKER, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[REPLICATION])
-        }
-        "corriere-examples" | "checkout" | "reminders" | "web_shop" => (&[FACADE], &[]),
-        "corriere-benches" => (&[CORE, STORE, JOURNAL, BROKER, SQL, ADMIN, FACADE], &[]),
-        "corriere-tests" => return Vec::new(),
-        _ if directory == Some("providers") => (&[CORE, NET, KIT], &[]),
-        _ if matches!(directory, Some("protocols" | "network")) => (&[CORE, NET], &[]),
-        _ => return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())],
-    };
-    package
-        .dependencies
-        .iter()
-        .filter(|dependency| dependency.path.is_some() && dependency.kind != DependencyKind::Development)
-        .filter_map(|dependency| match dependency.name.as_str() {
-            target if allowed.contains(&target) => None,
-            target if allowed_if_optional.contains(&target) => (!dependency.optional)
-                .then(|| format!("`{name}` must make `{target}` an optional dependency")),
-            target => Some(format!("`{name}` must not depend on `{target}`")),
-        })
-        .collect()
+fn opens_sockets(dependency: &Dependency) -> bool {
+    ["axum", "hyper", "socket2", "ureq"].contains(&dependency.name.as_str())
+        || dependency.features.iter().any(|feature| feature == "net")
 }
 
-/// Checks that `embedded` is a default feature, and that every feature that enables the broker dependency
-/// also enables `embedded`.
-fn feature_violations(package: &Package) -> Vec<String> {
-    let enables = |feature: &str, target: &str| {
-        let mut entries = package.features.get(feature).into_iter().flatten();
-        entries.any(|entry| entry.trim_start_matches("dep:").split('/').next() == Some(target))
-    };
-    let mut required = vec![("default", "embedded"), ("embedded", BROKER)];
-    let others = package.features.keys().filter(|feature| *feature != "embedded" && enables(feature, BROKER));
-    required.extend(others.map(|feature| (feature.as_str(), "embedded")));
-    required
-        .into_iter()
-        .filter(|(feature, target)| !enables(feature, target))
-        .map(|(feature, target)| format!("`{}`: feature `{feature}` must enable `{target}`", package.name))
-        .collect()
+/// Returns the crates of the tree `before` that have other features in `after`, except for the facade.
+fn rebuilt_crates<'a>(before: &'a str, after: &str) -> BTreeSet<&'a str> {
+    let after: BTreeSet<_> = after.lines().map(|line| line.trim_end_matches(" (*)")).collect();
+    let changed =
+        before.lines().map(|line| line.trim_end_matches(" (*)")).filter(|line| !after.contains(line));
+    changed.filter_map(|line| line.split(' ').next()).filter(|name| *name != FACADE).collect()
 }
 
 pub(crate) fn check_budget(workspace: &Workspace) -> Result<()> {
@@ -149,39 +169,57 @@ mod tests {
         packages.into_iter().find(|package| package.name.as_str() == name).unwrap()
     }
 
+    fn violations(package: &Package) -> Vec<String> {
+        layer_violations(Workspace::load().unwrap().metadata.workspace_root.as_std_path(), package)
+    }
+
+    fn dependency(of: &str, name: &str) -> Dependency {
+        package(of).dependencies.into_iter().find(|entry| entry.name == name).unwrap()
+    }
+
     #[test]
     fn crate_may_depend_on_a_higher_layer_only_as_a_dev_dependency() {
-        let upward = package(FACADE).dependencies.into_iter().find(|entry| entry.name == CONTAINER).unwrap();
-        for name in [BROKER, MACROS, OPENWIRE] {
+        for name in ["corriere-broker", "corriere-macros", "corriere-openwire"] {
             let mut package = package(name);
-            package.dependencies.insert(0, upward.clone());
-            assert_eq!(layer_violations(&package), [format!("`{name}` must not depend on `{CONTAINER}`")]);
+            package.dependencies.insert(0, dependency(FACADE, "corriere-container"));
+            assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-container`")]);
             package.dependencies[0].kind = DependencyKind::Development;
-            assert!(layer_violations(&package).is_empty());
+            assert!(violations(&package).is_empty());
         }
     }
 
     #[test]
-    fn container_crate_dependencies_on_the_broker_and_transports_must_be_optional() {
-        let mut package = package(CONTAINER);
-        assert!(layer_violations(&package).is_empty());
-        package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);
-        assert_eq!(layer_violations(&package).len(), 17);
+    fn framework_may_not_depend_on_the_broker_even_optionally() {
+        for name in ["corriere-container", "corriere-sql", "corriere-nats", "corriere-activemq"] {
+            let mut package = package(name);
+            package.dependencies.push(dependency(FACADE, "corriere-store"));
+            assert_eq!(violations(&package), [format!("`{name}` must not depend on `corriere-store`")]);
+        }
+    }
+
+    #[test]
+    fn container_may_not_depend_on_a_provider_or_open_a_socket() {
+        let mut package = package("corriere-container");
+        package.dependencies.extend([
+            dependency(FACADE, "corriere-kafka"),
+            dependency("corriere-admin", "axum"),
+            dependency("corriere-net", "tokio"),
+        ]);
+        assert_eq!(violations(&package).len(), 3);
     }
 
     #[test]
     fn layering_check_fails_for_a_crate_that_is_not_assigned_to_a_layer() {
-        let mut package = package(CORE);
-        package.name = "corriere-new".parse().unwrap();
-        assert_eq!(layer_violations(&package).len(), 1);
+        let mut package = package(FACADE);
+        package.manifest_path = package.manifest_path.with_file_name("new/Cargo.toml");
+        assert_eq!(violations(&package).len(), 1);
     }
 
     #[test]
-    fn broker_dependency_must_be_behind_the_default_embedded_feature() {
-        let mut package = package(CONTAINER);
-        assert!(feature_violations(&package).is_empty());
-        package.features = [("extra".to_owned(), vec![format!("{BROKER}/full")])].into();
-        assert_eq!(feature_violations(&package).len(), 3);
+    fn crate_whose_features_change_counts_as_rebuilt() {
+        let before = "corriere v1: embedded\nbytes v1: std\ntokio v1: rt (*)\n";
+        let after = "corriere v1: embedded,testing\nbytes v1: std (*)\ntokio v1: fs,rt\ntempfile v3: \n";
+        assert_eq!(rebuilt_crates(before, after), ["tokio"].into());
     }
 
     #[test]

@@ -28,10 +28,8 @@ use crate::workspace::Workspace;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Task {
-    /// Test the framework, the broker, the journal and the examples. Needs only Rust.
-    Test(checks::TestOptions),
-    /// Test the optional features, the server and the macros' diagnostics, and run the stress tests, loom and the
-    /// doctests. Needs Rust and a C compiler.
+    /// Run what `cargo test` leaves out: the tests of the optional features, the server and the macros' diagnostics, the
+    /// stress tests, loom and the doctests. Also needs C and C++ compilers, `cmake` and OpenSSL.
     TestExtended(checks::ExtendedOptions),
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),
@@ -73,7 +71,6 @@ fn run(task: Task) -> Result<()> {
         interop::install_build_tools(&workspace.shell)?;
     }
     match task {
-        Task::Test(options) => checks::test(&workspace, &options),
         Task::TestExtended(options) => checks::test_extended(&workspace, &options),
         Task::Lint(options) => checks::lint(&workspace, &options),
         Task::Interop => interop::run(&workspace),
@@ -95,9 +92,7 @@ fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
     }
     // Applications are measured with Cargo's default release settings, and the server as it is deployed.
     workspace
-        .cargo(
-            "build --profile bench -p corriere-benches --bins -p corriere-examples --example order_pipeline",
-        )
+        .cargo("build --release -p corriere-benches --bins -p corriere-examples --example order_pipeline")
         .run()?;
     if needs_servers {
         workspace.cargo("build --profile dist -p corriere-server").run()?;

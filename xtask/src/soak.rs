@@ -71,7 +71,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         // These parts are longer runs of the tests in `interop`, with the same peers and clients.
         interop::install_packages(&workspace.shell)?;
     }
-    checks::check_feature_sets(workspace, &["", "embedded", "embedded,oidc", "embedded,ldap"])?;
+    checks::check_feature_sets(
+        workspace,
+        &["", "embedded", "oidc", "ldap", "admin", "bridge,metrics", "opentelemetry"],
+    )?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
     platforms::check(workspace, platforms::MACOS)?;
     package::run(workspace)?;

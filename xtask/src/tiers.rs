@@ -8,23 +8,12 @@ use xshell::Cmd;
 
 use crate::workspace::{Workspace, report_violations};
 
-/// The packages of the basic tier. A package whose unit tests depend on its optional features does not belong here.
-/// Nor does the broker, whose few unit tests compile it a second time. Its rules are tested in `tests/broker`.
-const BASIC_PACKAGES: &[&str] = &[
-    "corriere-core",
-    "corriere-store",
-    "corriere-journal",
-    "corriere-config",
-    "corriere-examples",
-    INTEGRATION_TESTS,
-];
-
 /// The only package with tests in both tiers. Its test binaries with required features are in the extended tier.
 const INTEGRATION_TESTS: &str = "corriere-tests";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Tier {
-    /// The framework, the broker, the journal and the examples, without the features that are slow to compile.
+    /// What a plain `cargo test` runs: the workspace's `default-members`, without the features that are slow to compile.
     Basic,
     /// All other tests, with all features.
     Extended,
@@ -35,29 +24,28 @@ impl Tier {
 
     /// Builds the `cargo test` command for the unit and integration tests of this tier.
     pub(crate) fn cargo_test(self, workspace: &Workspace) -> Cmd<'_> {
-        workspace.cargo("test --no-fail-fast").args(self.package_flags()).args(self.target_flags(workspace))
+        workspace
+            .cargo("test --no-fail-fast")
+            .args(self.package_flags(workspace))
+            .args(self.target_flags(workspace))
     }
 
-    fn of(package: &Package, target: &Target) -> Self {
-        if BASIC_PACKAGES.contains(&package.name.as_str()) && target.required_features.is_empty() {
+    fn of(workspace: &Workspace, package: &Package, target: &Target) -> Self {
+        if is_default_member(workspace, package) && target.required_features.is_empty() {
             Self::Basic
         } else {
             Self::Extended
         }
     }
 
-    fn package_flags(self) -> Vec<String> {
-        let mut flags = Vec::new();
-        match self {
-            Self::Basic => {
-                flags.push("--no-default-features".to_owned());
-                flags.push("--features=corriere-examples/testing".to_owned());
-                flags.extend(BASIC_PACKAGES.iter().map(|name| format!("--package={name}")));
-            }
-            Self::Extended => {
-                flags.push("--workspace".to_owned());
-                let excluded = BASIC_PACKAGES.iter().filter(|name| **name != INTEGRATION_TESTS);
-                flags.extend(excluded.map(|name| format!("--exclude={name}")));
+    fn package_flags(self, workspace: &Workspace) -> Vec<String> {
+        if self == Self::Basic {
+            return Vec::new();
+        }
+        let mut flags = vec!["--workspace".to_owned(), "--all-features".to_owned()];
+        for package in &workspace.metadata.packages {
+            if is_default_member(workspace, package) && package.name.as_str() != INTEGRATION_TESTS {
+                flags.push(format!("--exclude={}", package.name));
             }
         }
         flags
@@ -67,13 +55,17 @@ impl Tier {
         let mut flags = BTreeSet::new();
         for package in &workspace.metadata.packages {
             for target in &package.targets {
-                if target.test && Self::of(package, target) == self {
+                if target.test && Self::of(workspace, package, target) == self {
                     flags.insert(target_flag(target));
                 }
             }
         }
         flags
     }
+}
+
+fn is_default_member(workspace: &Workspace, package: &Package) -> bool {
+    workspace.metadata.workspace_default_members.contains(&package.id)
 }
 
 fn target_flag(target: &Target) -> String {
@@ -92,10 +84,10 @@ fn target_flag(target: &Target) -> String {
 /// Checks that each third-party crate has the same features in both tiers as in the whole workspace.
 pub(crate) fn check_shared_build(workspace: &Workspace) -> Result<()> {
     let tree = || workspace.cargo("tree --prefix none").args(["--format", "{p}: {f}"]);
-    let whole = tree().arg("--workspace").read()?;
+    let whole = tree().args(["--workspace", "--all-features"]).read()?;
     let mut violations = Vec::new();
     for tier in Tier::ALL {
-        violations.extend(differing_features(&tree().args(tier.package_flags()).read()?, &whole));
+        violations.extend(differing_features(&tree().args(tier.package_flags(workspace)).read()?, &whole));
     }
     report_violations("enable these features in tests/workspace-hack/Cargo.toml", &violations)
 }
@@ -119,11 +111,11 @@ mod tests {
     #[test]
     fn every_test_target_is_selected_by_exactly_one_tier() {
         let workspace = Workspace::load().unwrap();
-        let (basic, extended) = (Tier::Basic.package_flags(), Tier::Extended.package_flags());
+        let extended = Tier::Extended.package_flags(&workspace);
         for package in &workspace.metadata.packages {
             for target in package.targets.iter().filter(|target| target.test) {
                 let selects = |tier: Tier| tier.target_flags(&workspace).contains(&target_flag(target));
-                let is_basic = basic.contains(&format!("--package={}", package.name)) && selects(Tier::Basic);
+                let is_basic = is_default_member(&workspace, package) && selects(Tier::Basic);
                 let is_extended =
                     !extended.contains(&format!("--exclude={}", package.name)) && selects(Tier::Extended);
                 assert_ne!(is_basic, is_extended, "`{}` of `{}`", target.name, package.name);

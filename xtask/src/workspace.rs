@@ -46,7 +46,7 @@ impl Workspace {
     /// To run fewer tests, add target flags such as `--test`. Avoid `-p`, because selecting packages changes
     /// the enabled features and so forces a rebuild.
     pub(crate) fn cargo_test(&self) -> Cmd<'_> {
-        self.cargo("test --workspace --no-fail-fast")
+        self.cargo("test --workspace --all-features --no-fail-fast")
     }
 
     /// Returns the `cargo test` arguments for each entry that a `Cargo.toml` lists under

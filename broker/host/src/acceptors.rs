@@ -6,18 +6,19 @@
 use std::sync::Arc;
 
 use corriere_broker::{Broker, ScheduleGuard};
-use corriere_net::{BrokerContext, Listener, Network};
+use corriere_config::{ConfigErrors, Document};
+use corriere_container::application::Error;
+use corriere_net::{BrokerContext, Listener, Network, Protocols};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::reload::Reloader;
-use super::{network, protocols};
-use crate::application::Error;
-use crate::application::bind_error::invalid_address;
-use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
+use crate::bind_error::invalid_address;
+use crate::config::EmbeddedBrokerConfig;
+use crate::reload::Reloader;
+use crate::{BrokerError, listen_url, network};
 
 /// The broker's acceptors. Dropping them closes client connections abruptly.
 #[derive(Debug)]
-pub(super) struct Acceptors {
+pub(crate) struct Acceptors {
     acceptors: Vec<Listener>,
     network: Network,
     reloader: Option<Reloader>,
@@ -26,25 +27,25 @@ pub(super) struct Acceptors {
 
 impl Acceptors {
     /// Validates the users, certificates and listen addresses without binding any port.
-    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+    pub(crate) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         let network = match network::build(table) {
             Ok(network) => network,
             Err(error) => return problems.push(error),
         };
         #[cfg(feature = "admin")]
-        if let Some(Err(error)) = table.admin.as_ref().map(|it| super::admin::Admin::check(it, &network)) {
+        if let Some(Err(error)) = table.admin.as_ref().map(|it| crate::admin::Admin::check(it, &network)) {
             problems.push(error);
         }
         let Some(listen) = &table.listen else { return };
         for address in &listen.value {
-            for error in protocols::enabled().validate(address, &network) {
+            for error in Protocols::linked().validate(address, &network) {
                 problems.push(invalid_address(listen.location.narrow_to(address), &error));
             }
         }
     }
 
     /// Loads the users, permissions and certificates. `table` was read from `document`.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         table: &EmbeddedBrokerConfig,
         document: Document,
         listener_ids: Vec<&'static str>,
@@ -70,7 +71,7 @@ impl Acceptors {
     }
 
     /// Returns the check that suspends the schedules of users who may no longer send.
-    pub(super) fn schedule_guard(&self) -> Option<ScheduleGuard> {
+    pub(crate) fn schedule_guard(&self) -> Option<ScheduleGuard> {
         #[cfg(feature = "security")]
         if self.network.has_users() {
             let network = self.network.clone();
@@ -81,7 +82,7 @@ impl Acceptors {
 
     /// Starts an acceptor on each configured address. If an address cannot be bound, stops the acceptors that
     /// were already started.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         mut self,
         table: &EmbeddedBrokerConfig,
         broker: &Broker,
@@ -89,21 +90,22 @@ impl Acceptors {
         let reload_task = self.reloader.take().map(|reloader| reloader.spawn(broker.clone()));
         let mut started = Self { _reload_task: reload_task, ..self };
         let Some(listen) = &table.listen else { return Ok(started) };
-        let protocols = protocols::enabled();
+        let protocols = Protocols::linked();
         let context = BrokerContext {
             provider: Arc::new(broker.clone()),
             name: table.name.as_str().into(),
             network: started.network().clone(),
         };
         for address in &listen.value {
-            match protocols.bind(&protocols::listen_url(address, table), &context).await {
+            match protocols.bind(&listen_url::with_defaults(address, table), &context).await {
                 Ok(acceptor) => {
                     tracing::info!("broker `{}` listening on {}", table.name, acceptor.url());
                     started.acceptors.push(acceptor);
                 }
                 Err(error) => {
                     started.stop().await;
-                    return Err(Error::Listen { location: listen.location.clone(), error: Box::new(error) });
+                    let location = listen.location.clone();
+                    return Err(BrokerError::Listen { location, error: Box::new(error) }.into());
                 }
             }
         }
@@ -111,19 +113,19 @@ impl Acceptors {
     }
 
     /// Returns the limits, users and certificates that the acceptors share.
-    pub(super) fn network(&self) -> &Network {
+    pub(crate) fn network(&self) -> &Network {
         &self.network
     }
 
     /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the port that the
     /// OS assigned.
-    pub(super) fn urls(&self) -> Vec<String> {
+    pub(crate) fn urls(&self) -> Vec<String> {
         self.acceptors.iter().map(|acceptor| acceptor.url().to_owned()).collect()
     }
 
     /// Stops all acceptors and closes their connections gracefully. The acceptors stop concurrently, so that
     /// a failover client cannot reconnect to another acceptor that is about to stop.
-    pub(super) async fn stop(self) {
+    pub(crate) async fn stop(self) {
         futures_util::future::join_all(self.acceptors.iter().map(Listener::stop)).await;
     }
 }

@@ -10,23 +10,26 @@ use async_trait::async_trait;
 use corriere_admin::model::{ListenerInfo, MemberInfo};
 use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
+use corriere_config::{ConfigError, Setting};
+use corriere_container::application::Application;
+use corriere_container::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
+use corriere_container::observability::Health;
 use corriere_net::Network;
 
-use super::Cluster;
-use crate::application::bind_error::invalid_address;
-use crate::config::{ConfigError, EmbeddedBrokerConfig, Setting};
-use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
-use crate::observability::Health;
+use crate::bind_error::invalid_address;
+use crate::cluster::Cluster;
+use crate::config::EmbeddedBrokerConfig;
+use crate::health::BrokerHealth;
 
 #[derive(Debug)]
-pub(in crate::application) struct Admin {
-    pub(in crate::application) server: AdminServer,
+pub(crate) struct Admin {
+    pub(crate) server: AdminServer,
     application: Arc<ApplicationView>,
 }
 
 impl Admin {
     /// Validates `broker.admin` without binding the address.
-    pub(super) fn check(setting: &Setting<String>, network: &Network) -> Result<AdminAddress, ConfigError> {
+    pub(crate) fn check(setting: &Setting<String>, network: &Network) -> Result<AdminAddress, ConfigError> {
         let validate = || {
             let address: AdminAddress = setting.value.parse()?;
             if address.is_tls() && network.tls().is_none() {
@@ -40,7 +43,7 @@ impl Admin {
         validate().map_err(|error| config_error(setting, error))
     }
 
-    pub(super) async fn start(
+    pub(crate) async fn start(
         setting: &Setting<String>,
         broker: &Broker,
         network: &Network,
@@ -62,12 +65,12 @@ impl Admin {
     }
 
     /// Opens the admin port, if there is one, to tell operators which member of the cluster leads.
-    pub(super) async fn start_follower(
+    pub(crate) async fn start_follower(
         table: &EmbeddedBrokerConfig,
         cluster: Arc<dyn Cluster>,
     ) -> Result<Option<AdminServer>, ConfigError> {
         let Some(setting) = &table.admin else { return Ok(None) };
-        let network = super::network::build(table)?;
+        let network = crate::network::build(table)?;
         let address = Self::check(setting, &network)?;
         let explain = Arc::new(move || cluster.state().refusal());
         let started = AdminServer::start_follower(&address, network, explain).await;
@@ -76,8 +79,14 @@ impl Admin {
 
     /// Gives the admin server access to the application's listeners and health checks, so that the web
     /// console can show them.
-    pub(in crate::application) fn attach(&self, registry: ListenerRegistry, health: Health) {
-        self.application.started.get_or_init(|| (registry, health));
+    pub(crate) fn attach(&self, application: &Application, broker: Arc<BrokerHealth>) {
+        self.application.started.get_or_init(|| Started {
+            registry: application.listener_registry(),
+            health: application.health(),
+            broker,
+            #[cfg(feature = "sql")]
+            sagas: crate::sagas::SagaStores::of(application),
+        });
     }
 }
 
@@ -94,9 +103,19 @@ fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
 /// The admin server's view of the application.
 #[derive(Debug)]
 struct ApplicationView {
-    /// The listeners and health checks. Empty until the application has started.
-    started: OnceLock<(ListenerRegistry, Health)>,
+    /// Empty until the application has started.
+    started: OnceLock<Started>,
     cluster: Option<Arc<dyn Cluster>>,
+}
+
+#[derive(Debug)]
+struct Started {
+    registry: ListenerRegistry,
+    health: Health,
+    #[cfg_attr(not(feature = "bridge"), expect(dead_code, reason = "only the bridges are read from it"))]
+    broker: Arc<BrokerHealth>,
+    #[cfg(feature = "sql")]
+    sagas: crate::sagas::SagaStores,
 }
 
 #[async_trait]
@@ -104,7 +123,7 @@ impl ManagedApplication for ApplicationView {
     fn listeners(&self) -> Vec<ListenerInfo> {
         self.started
             .get()
-            .map(|(registry, _)| registry.all())
+            .map(|started| started.registry.all())
             .unwrap_or_default()
             .iter()
             .map(describe)
@@ -112,14 +131,14 @@ impl ManagedApplication for ApplicationView {
     }
 
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String> {
-        let (registry, _) = self.started.get().ok_or("the application is starting")?;
+        let Started { registry, .. } = self.started.get().ok_or("the application is starting")?;
         let result = if is_paused { registry.pause(listener) } else { registry.resume(listener) };
         result.map_err(|error| error.to_string())
     }
 
     #[cfg(feature = "bridge")]
     fn bridges(&self) -> Vec<corriere_admin::BridgeMetrics> {
-        let bridges = self.started.get().map(|(_, health)| health.bridges()).unwrap_or_default();
+        let bridges = self.started.get().map(|started| started.broker.all_bridges()).unwrap_or_default();
         bridges
             .into_iter()
             .map(|(component, bridge)| corriere_admin::BridgeMetrics {
@@ -137,15 +156,15 @@ impl ManagedApplication for ApplicationView {
 
     #[cfg(feature = "sql")]
     fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
-        self.started.get().map(|(_, health)| health.sagas()).unwrap_or_default()
+        self.started.get().map(|started| started.sagas.managed()).unwrap_or_default()
     }
 
     fn is_live(&self) -> bool {
-        self.started.get().is_none_or(|(_, health)| !health.liveness().is_down())
+        self.started.get().is_none_or(|started| !started.health.liveness().is_down())
     }
 
     async fn is_ready(&self) -> bool {
-        let Some((_, health)) = self.started.get() else { return false };
+        let Some(Started { health, .. }) = self.started.get() else { return false };
         !health.readiness().await.is_down()
     }
 }
@@ -156,7 +175,7 @@ fn describe(container: &ListenerContainer) -> ListenerInfo {
         ContainerState::Running => "running",
         ContainerState::Paused => "paused",
         ContainerState::Stopping => "stopping",
-        ContainerState::Stopped => "stopped",
+        _ => "stopped",
     };
     let mut info = ListenerInfo::default();
     info.id = container.listener().id.to_owned();

@@ -1,18 +1,18 @@
 //! Error messages for invalid listen addresses.
 
+use corriere_config::{ConfigError, Location};
+use corriere_core::cargo_feature;
 use corriere_core::url_option::UrlOptionError;
 use corriere_net::BindError;
 
-use crate::config::{ConfigError, Location};
-
 /// Returns the error for the invalid listen address at `location`.
-pub(super) fn invalid_address(location: Location, error: &BindError) -> ConfigError {
+pub(crate) fn invalid_address(location: Location, error: &BindError) -> ConfigError {
     ConfigError::Listen { description: describe_bind_error(&location, error), location }
 }
 
 /// Formats a bind error for display directly after `location`, the place where the address was configured.
 /// The listen address is redacted if it may contain a secret.
-pub(super) fn describe_bind_error(location: &Location, error: &BindError) -> String {
+pub(crate) fn describe_bind_error(location: &Location, error: &BindError) -> String {
     match location.redaction() {
         None => format!(": {error}"),
         Some(hidden) => format!(" is {hidden}; {}", redacted_bind_error(error)),
@@ -25,7 +25,7 @@ fn redacted_bind_error(error: &BindError) -> String {
         BindError::Scheme { nearest: Some(nearest), .. } => {
             format!("unsupported scheme; did you mean `{nearest}`?")
         }
-        BindError::Feature { feature, .. } => format!("the protocol requires the `{feature}` feature"),
+        BindError::Feature { feature, .. } => format!("the protocol {}", cargo_feature::required(feature)),
         BindError::Options(error) => redacted_option_error(error),
         BindError::NotLoopback { .. } => {
             "cannot listen on a non-loopback address without authentication; expected a loopback \

@@ -32,7 +32,7 @@ impl BridgeTotals {
 
     /// Publishes the totals with the label `name`.
     #[cfg(feature = "metrics")]
-    pub(super) fn record(&self, name: &str) {
+    pub(crate) fn record(&self, name: &str) {
         use metrics::{counter, describe_counter, describe_gauge, gauge};
 
         let is_up = self.running > 0 && self.failing == 0;

@@ -1,27 +1,28 @@
 //! The bridges that connect the embedded broker to other brokers.
 
 use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_config::{ConfigError, ConfigErrors};
+use corriere_container::extension::check_address;
 use corriere_core::ConnectionFactory;
 use corriere_core::broker_url::is_discovery;
 use futures_util::future::join_all;
 
-use crate::application::plan::factories::check_address;
-use crate::config::{BridgeConfig, BridgeDirection, ConfigError, ConfigErrors, EmbeddedBrokerConfig};
+use crate::config::{BridgeConfig, BridgeDirection, EmbeddedBrokerConfig};
 
 /// The running bridges, each paired with its component name in health reports. Dropping this value stops the
 /// bridges abruptly.
 #[derive(Debug, Default)]
-pub(in crate::application) struct Bridges(Vec<(String, Bridge)>);
+pub(crate) struct Bridges(Vec<(String, Bridge)>);
 
 impl Bridges {
-    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+    pub(crate) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         configured(table)
             .filter_map(|bridge| peers(table, bridge).err())
             .for_each(|error| problems.push(error));
     }
 
     /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
-    pub(super) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
+    pub(crate) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
         for config in configured(table).filter(|config| config.direction != BridgeDirection::Inbound) {
             let (local, remote) = peers(table, config)?;
             // A broker with a full store must still start, so that its consumers can empty it.
@@ -32,7 +33,7 @@ impl Bridges {
         Ok(())
     }
 
-    pub(super) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
+    pub(crate) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
         let mut bridges = Vec::new();
         for config in configured(table) {
             let (local, remote) = peers(table, config)?;
@@ -47,19 +48,19 @@ impl Bridges {
         Ok(Self(bridges))
     }
 
-    pub(in crate::application) fn statuses(&self) -> Vec<(String, BridgeStatus)> {
+    pub(crate) fn statuses(&self) -> Vec<(String, BridgeStatus)> {
         self.0.iter().map(|(name, bridge)| (name.clone(), bridge.status())).collect()
     }
 
     /// Returns the status of each direction of the bridge `name`.
     #[cfg(feature = "discovery")]
-    pub(super) fn statuses_of(&self, name: &str) -> Vec<BridgeStatus> {
+    pub(crate) fn statuses_of(&self, name: &str) -> Vec<BridgeStatus> {
         let components = ["outbound", "inbound"].map(|direction| format!("bridges.{name}.{direction}"));
         let bridges = self.0.iter().filter(|(component, _)| components.contains(component));
         bridges.map(|(_, bridge)| bridge.status()).collect()
     }
 
-    pub(super) async fn stop(self) {
+    pub(crate) async fn stop(self) {
         join_all(self.0.into_iter().map(|(_, bridge)| bridge.stop())).await;
     }
 }
@@ -71,7 +72,7 @@ fn configured(table: &EmbeddedBrokerConfig) -> impl Iterator<Item = &BridgeConfi
 }
 
 /// Starts a bridge for each of the `directions`, and pairs it with its component name.
-pub(super) fn start_directions(
+pub(crate) fn start_directions(
     name: &str,
     directions: BridgeDirection,
     options: &BridgeOptions,
@@ -118,13 +119,13 @@ fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, P
     Ok((peer(&table.name, &format!("vm://{}", table.name))?, peer(&config.name, &config.url.value)?))
 }
 
-pub(super) fn options(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> BridgeOptions {
+pub(crate) fn options(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> BridgeOptions {
     BridgeOptions {
         destinations: config.destinations.clone(),
         excluded_destinations: config.excluded_destinations.clone(),
         static_destinations: config.static_destinations.clone(),
         max_hops: config.max_hops,
         prefetch: config.prefetch,
-        virtual_topics: table.virtual_topics.values().map(super::virtual_topics).collect(),
+        virtual_topics: table.virtual_topics.values().map(crate::settings::virtual_topics).collect(),
     }
 }

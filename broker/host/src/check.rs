@@ -1,6 +1,9 @@
 //! Finds the `[broker]` keys that need another key, or a Cargo feature that this build lacks.
 
-use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig, Location};
+use corriere_config::{ConfigError, ConfigErrors, Location};
+use corriere_core::cargo_feature;
+
+use crate::config::EmbeddedBrokerConfig;
 
 /// The keys of `[broker.store]` that have no meaning for a SQL store without a journal.
 const JOURNAL_KEYS: [&str; 8] = [
@@ -14,14 +17,20 @@ const JOURNAL_KEYS: [&str; 8] = [
     "directory_archive",
 ];
 
-pub(super) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+pub(crate) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     let (network, login) = (&table.network, &table.network.login);
     let security = network.users_location().or(network.restriction_location());
     let security = security.or(network.certificate_login_location()).or(login.mapping_location());
     let updates =
         if table.update_cluster_clients { table.explicit.get("update_cluster_clients") } else { None };
     let discovery = table.discovery.as_ref().map(|discovery| &discovery.location).or(updates);
+    let listen = table.listen.as_ref().filter(|listen| !listen.value.is_empty());
+    let database = table.store.url.as_ref();
+    let driver = cargo_feature::of_database_url(database.map_or("", |url| &url.value));
     for (feature, is_enabled, location) in [
+        (driver, cfg!(feature = "sql"), database.map(|url| &url.location)),
+        ("openwire", cfg!(feature = "openwire"), listen.map(|listen| &listen.location)),
+        ("bridge", cfg!(feature = "bridge"), table.bridges.values().next().map(|bridge| &bridge.location)),
         ("discovery", cfg!(feature = "discovery"), discovery),
         ("security", cfg!(feature = "security"), security),
         ("tls", cfg!(feature = "tls"), network.tls.as_ref().map(|tls| &tls.location)),
@@ -35,12 +44,11 @@ pub(super) fn features(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors
     }
 }
 
-pub(super) fn missing_feature(location: &Location, feature: &str) -> ConfigError {
-    let reason = format!("requires the `{feature}` feature, which is not enabled in this build");
-    ConfigError::Invalid { location: location.clone(), reason }
+fn missing_feature(location: &Location, feature: &str) -> ConfigError {
+    ConfigError::Invalid { location: location.clone(), reason: cargo_feature::required(feature) }
 }
 
-pub(super) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     let keys = &table.store.explicit;
     let mut reject = |location: Option<&Location>, requirement: &str| {
         if let Some(location) = location {
@@ -51,8 +59,6 @@ pub(super) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     if keys.get("url").is_none() {
         let key = if table.store.journaled { "journaled" } else { "lease_duration" };
         reject(keys.get(key), "`broker.store.url`");
-    } else if !cfg!(feature = "sql") {
-        reject(keys.get("url"), "the Cargo feature `postgres`, `mysql` or `sqlite`");
     } else if !table.store.journaled {
         let requirement = "`broker.store.journaled = true`, because it configures the journal";
         for key in JOURNAL_KEYS {

@@ -1,15 +1,14 @@
 //! Opens the SQL message store of the embedded broker.
 
 use corriere_journal::JournalOptions;
-use corriere_sql::DataSource;
-use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
 
-use crate::application::standby::Standby;
 use crate::config::EmbeddedBrokerConfig;
+use crate::standby::Standby;
 
 /// Returns the validated options of the SQL store at `url`. The `journal` options are used only if
 /// `broker.store.journaled` is set.
-pub(super) fn options(
+pub(crate) fn options(
     table: &EmbeddedBrokerConfig,
     url: &str,
     journal: Option<JournalOptions>,
@@ -27,7 +26,7 @@ pub(super) fn options(
 
 /// Opens the SQL store at `url`. A standby broker waits here, also during a database outage, until it acquires
 /// the lease.
-pub(super) async fn open(
+pub(crate) async fn open(
     table: &EmbeddedBrokerConfig,
     url: &str,
     journal: Option<JournalOptions>,

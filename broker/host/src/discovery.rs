@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_config::{ConfigError, ConfigErrors, Location};
 use corriere_core::ConnectionFactory;
 use corriere_core::broker_url::{is_discovery, openwire_url, split_options};
 use corriere_discovery::{Announcer, Broker, Group, MAX_BROKERS, Watcher};
@@ -18,25 +19,25 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::acceptors::Acceptors;
-use super::bridges::{Bridges, options, start_directions};
-use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig, Location};
-use crate::observability::bridges::{BridgeTotals, DiscoveredBridges};
+use crate::acceptors::Acceptors;
+use crate::bridge_totals::{BridgeTotals, DiscoveredBridges};
+use crate::bridges::{Bridges, options, start_directions};
+use crate::config::{BridgeConfig, EmbeddedBrokerConfig};
 
 /// How often the bridges and the list for failover clients are updated.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The background work of discovery. Dropping this value stops it abruptly.
 #[derive(Debug, Default)]
-pub(in crate::application) struct Discovery {
+pub(crate) struct Discovery {
     announcer: Option<Announcer>,
-    pub(in crate::application) bridges: Arc<Mutex<DiscoveredBridges>>,
+    pub(crate) bridges: Arc<Mutex<DiscoveredBridges>>,
     stop: CancellationToken,
     task: Option<AbortOnDropHandle<()>>,
 }
 
 impl Discovery {
-    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+    pub(crate) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         if let Some(setting) = &table.discovery {
             if let Err(reason) = Group::parse(&setting.value) {
                 problems.push(invalid(&setting.location, reason));
@@ -57,7 +58,7 @@ impl Discovery {
         }
     }
 
-    pub(super) fn start(
+    pub(crate) fn start(
         table: &EmbeddedBrokerConfig,
         acceptors: &Acceptors,
         bridges: &Bridges,
@@ -133,7 +134,7 @@ impl Discovery {
     }
 
     /// Withdraws the announcement, and stops the bridges after they have finished their transfers.
-    pub(super) async fn stop(self) {
+    pub(crate) async fn stop(self) {
         drop(self.announcer);
         self.stop.cancel();
         if let Some(task) = self.task

@@ -1,10 +1,8 @@
-//! The wire protocols that the embedded broker offers in this build.
+//! The options that a listen URL gets from the rest of the `[broker]` table.
 
 use std::time::Duration;
 
-use corriere_net::{BrokerContext, Protocols};
-use corriere_openwire::acceptor::{AcceptorOptions, OpenWire};
-use corriere_openwire::negotiation::WireFormatOptions;
+use corriere_activemq::negotiation::WireFormatOptions;
 
 use crate::config::EmbeddedBrokerConfig;
 
@@ -12,7 +10,7 @@ use crate::config::EmbeddedBrokerConfig;
 ///
 /// A standby or another member can replace a frozen master within seconds, but clients leave that master only when
 /// its silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
-pub(super) fn listen_url(configured: &str, table: &EmbeddedBrokerConfig) -> String {
+pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> String {
     let mut url = configured.to_owned();
     let offers_openwire = matches!(url.split([':', '+']).next(), Some("tcp" | "ssl" | "nio" | "auto"));
     if !offers_openwire {
@@ -42,49 +40,4 @@ fn frozen_master_timeout(table: &EmbeddedBrokerConfig) -> Option<Duration> {
     } else {
         None
     }
-}
-
-fn openwire(broker: BrokerContext, url: &str, wire_options: WireFormatOptions) -> OpenWire {
-    let options =
-        AcceptorOptions { broker_name: broker.name, network: broker.network, ..AcceptorOptions::default() };
-    OpenWire::new(broker.provider, options, url, wire_options)
-}
-
-pub(super) fn enabled() -> Protocols {
-    let mut protocols = Protocols::default();
-    protocols.add(openwire);
-
-    #[cfg(feature = "udp")]
-    protocols.add(|broker, url, options| {
-        corriere_openwire::acceptor::OpenWireUdp::new(openwire(broker, url, options))
-    });
-    #[cfg(not(feature = "udp"))]
-    protocols.add_disabled("udp", &["udp"]);
-
-    #[cfg(feature = "stomp")]
-    protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
-    #[cfg(not(feature = "stomp"))]
-    protocols.add_disabled("stomp", &["stomp", "ws", "wss"]);
-
-    #[cfg(feature = "amqp")]
-    protocols.add(|broker, _, options| corriere_amqp::Amqp::new(broker, options));
-    #[cfg(not(feature = "amqp"))]
-    protocols.add_disabled("amqp", &["amqp", "amqps"]);
-
-    #[cfg(feature = "mqtt")]
-    protocols.add(|broker, _, options| corriere_mqtt::Mqtt::new(broker, options));
-    #[cfg(not(feature = "mqtt"))]
-    protocols.add_disabled("mqtt", &["mqtt", "mqtts"]);
-
-    #[cfg(feature = "http")]
-    protocols.add(|broker, _, options| corriere_http::Http::new(broker, options));
-    #[cfg(not(feature = "http"))]
-    protocols.add_disabled("http", &["http", "https"]);
-
-    #[cfg(feature = "xmpp")]
-    protocols.add(|broker, _, options| corriere_xmpp::Xmpp::new(broker, options));
-    #[cfg(not(feature = "xmpp"))]
-    protocols.add_disabled("xmpp", &["xmpp"]);
-
-    protocols
 }

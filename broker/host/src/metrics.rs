@@ -38,13 +38,13 @@ const COUNTERS: &[Metric<DestinationStats>] = &[
 /// Each counter is incremented by the change since the previous sample. Absolute values would be wrong,
 /// because several destinations can share a label and a recreated destination restarts its statistics at
 /// zero.
-#[derive(Default)]
-pub(super) struct BrokerMetrics {
+#[derive(Debug, Default)]
+pub(crate) struct BrokerMetrics {
     previous: HashMap<Destination, DestinationStats>,
 }
 
 impl BrokerMetrics {
-    pub(super) fn sample(&mut self, broker: &Broker) {
+    pub(crate) fn sample(&mut self, broker: &Broker) {
         let status = broker.status();
         gauge!(description: "Size of the messages in memory.", "corriere_broker_memory_used_bytes")
             .set(status.memory_used as f64);

@@ -1,5 +1,6 @@
 //! Builds the broker's connection limits, users and certificates from the configuration.
 
+use corriere_config::ConfigError;
 #[cfg(feature = "security")]
 use corriere_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
 #[cfg(feature = "ldap")]
@@ -10,19 +11,19 @@ use corriere_net::security::{Oidc, OidcOptions};
 use corriere_net::tls::ServerTls;
 use corriere_net::{Network, NetworkOptions};
 
+use crate::config::EmbeddedBrokerConfig;
 #[cfg(any(feature = "security", feature = "tls"))]
 use crate::config::NetworkConfig;
-use crate::config::{ConfigError, EmbeddedBrokerConfig};
 
 /// Builds the connection limits, users and certificates that the acceptors share. This function blocks,
 /// because it reads files and hashes passwords.
-pub(super) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigError> {
+pub(crate) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigError> {
     let config = &broker.network;
     let default = NetworkOptions::default();
     Ok(Network::new(NetworkOptions {
         max_connections: config.max_connections.unwrap_or(default.max_connections),
         allow_anonymous: config.allow_anonymous,
-        quotas: config.quotas.as_ref().map(|quotas| quotas.value.clone()).unwrap_or_default(),
+        quotas: config.quotas.as_ref().map(|quotas| quotas.value.quotas()).unwrap_or_default(),
         #[cfg(feature = "security")]
         security: security(broker)?,
         #[cfg(feature = "tls")]
@@ -32,7 +33,7 @@ pub(super) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigErro
 }
 
 #[cfg(any(feature = "security", feature = "tls"))]
-fn invalid(location: &crate::config::Location, reason: impl std::fmt::Display) -> ConfigError {
+fn invalid(location: &corriere_config::Location, reason: impl std::fmt::Display) -> ConfigError {
     ConfigError::Invalid { location: location.clone(), reason: reason.to_string() }
 }
 
@@ -59,7 +60,7 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
         users,
         users_file: file.map(|file| file.value.clone()),
         rules: rules(config),
-        virtual_topics: broker.virtual_topics.values().map(super::virtual_topics).collect(),
+        virtual_topics: broker.virtual_topics.values().map(crate::settings::virtual_topics).collect(),
         temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
         xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
         external,
@@ -68,7 +69,7 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
 }
 
 #[cfg(feature = "security")]
-pub(super) fn rules(config: &NetworkConfig) -> Vec<Rule> {
+pub(crate) fn rules(config: &NetworkConfig) -> Vec<Rule> {
     let rules = config.permissions.iter().map(|(name, rule)| Rule {
         name: name.to_owned(),
         pattern: rule.pattern.value.clone(),
@@ -108,7 +109,7 @@ fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> 
 }
 
 #[cfg(feature = "oidc")]
-fn oidc(table: &crate::config::Setting<crate::config::OidcConfig>) -> Result<Oidc, ConfigError> {
+fn oidc(table: &corriere_config::Setting<crate::config::OidcConfig>) -> Result<Oidc, ConfigError> {
     let missing = |key| invalid(&table.location, format_args!("`{key}` is missing"));
     let config = table.value.clone();
     let options = OidcOptions {
@@ -122,7 +123,7 @@ fn oidc(table: &crate::config::Setting<crate::config::OidcConfig>) -> Result<Oid
 }
 
 #[cfg(feature = "ldap")]
-fn ldap(table: &crate::config::Setting<crate::config::LdapConfig>) -> Result<Ldap, ConfigError> {
+fn ldap(table: &corriere_config::Setting<crate::config::LdapConfig>) -> Result<Ldap, ConfigError> {
     let missing = |key| invalid(&table.location, format_args!("`{key}` is missing"));
     let config = table.value.clone();
     let options = LdapOptions {
@@ -144,7 +145,9 @@ fn ldap(table: &crate::config::Setting<crate::config::LdapConfig>) -> Result<Lda
 
 #[cfg(feature = "tls")]
 fn tls(config: &NetworkConfig) -> Result<Option<ServerTls>, ConfigError> {
-    let Some(crate::config::Setting { value: files, location }) = config.tls.clone() else { return Ok(None) };
+    let Some(corriere_config::Setting { value: files, location }) = config.tls.clone() else {
+        return Ok(None);
+    };
     let certificate = files.certificate.ok_or_else(|| invalid(&location, "`certificate` is missing"))?;
     let private_key = files.private_key.unwrap_or_else(|| certificate.clone());
     ServerTls::load(certificate, private_key, files.client_ca)

@@ -1,23 +1,18 @@
 //! A stub that replaces the network acceptors in builds without the `openwire` feature.
 
 use corriere_broker::{Broker, ScheduleGuard};
+use corriere_config::{ConfigErrors, Document};
+use corriere_container::application::Error;
 
-use crate::application::Error;
-use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
+use crate::config::EmbeddedBrokerConfig;
 
 #[derive(Debug, Default)]
-pub(super) struct Acceptors;
+pub(crate) struct Acceptors;
 
 impl Acceptors {
-    /// Reports a configuration error if a listen address is set, because this build cannot accept network
-    /// connections.
-    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
-        if let Some(listen) = table.listen.as_ref().filter(|listen| !listen.value.is_empty()) {
-            problems.push(super::check::missing_feature(&listen.location, "openwire"));
-        }
-    }
+    pub(crate) fn check(_table: &EmbeddedBrokerConfig, _problems: &mut ConfigErrors) {}
 
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         _table: &EmbeddedBrokerConfig,
         _document: Document,
         _listener_ids: Vec<&'static str>,
@@ -25,19 +20,19 @@ impl Acceptors {
         Ok(Self)
     }
 
-    pub(super) fn schedule_guard(&self) -> Option<ScheduleGuard> {
+    pub(crate) fn schedule_guard(&self) -> Option<ScheduleGuard> {
         None
     }
 
     #[expect(clippy::unused_async, reason = "matches the real implementation")]
-    pub(super) async fn start(self, _table: &EmbeddedBrokerConfig, _broker: &Broker) -> Result<Self, Error> {
+    pub(crate) async fn start(self, _table: &EmbeddedBrokerConfig, _broker: &Broker) -> Result<Self, Error> {
         Ok(self)
     }
 
-    pub(super) fn urls(&self) -> Vec<String> {
+    pub(crate) fn urls(&self) -> Vec<String> {
         Vec::new()
     }
 
     #[expect(clippy::unused_async, reason = "matches the real implementation")]
-    pub(super) async fn stop(self) {}
+    pub(crate) async fn stop(self) {}
 }

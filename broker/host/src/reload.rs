@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use corriere_broker::Broker;
+use corriere_config::Document;
 use corriere_net::Network;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{Document, NetworkConfig};
+#[cfg(feature = "security")]
+use crate::config::EmbeddedBrokerConfig;
+use crate::config::NetworkConfig;
 
 /// The interval between checks for changes to the files. The files are polled rather than watched, because polling
 /// works on every file system and detects the symlink swap with which Kubernetes updates a secret.
@@ -14,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 #[cfg_attr(not(feature = "security"), allow(dead_code, reason = "there are no users or rules to reload"))]
-pub(super) struct Reloader {
+pub(crate) struct Reloader {
     network: Network,
     /// The configuration from which the current rules were read.
     document: Document,
@@ -25,7 +28,7 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    pub(super) fn new(
+    pub(crate) fn new(
         network: Network,
         config: &NetworkConfig,
         document: Document,
@@ -39,7 +42,7 @@ impl Reloader {
     }
 
     /// Spawns a task that reloads the files when they change. The task checks periodically and on SIGHUP.
-    pub(super) fn spawn(mut self, broker: Broker) -> AbortOnDropHandle<()> {
+    pub(crate) fn spawn(mut self, broker: Broker) -> AbortOnDropHandle<()> {
         #[cfg(unix)]
         let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         AbortOnDropHandle::new(tokio::spawn(async move {
@@ -109,7 +112,8 @@ impl Reloader {
             return Ok(());
         };
         let configuration = document.read(&self.listener_ids).map_err(|error| error.to_string())?;
-        let rules = configuration.broker.map(|it| super::network::rules(&it.network)).unwrap_or_default();
+        let broker = configuration.table::<EmbeddedBrokerConfig>();
+        let rules = broker.map(|it| crate::network::rules(&it.network)).unwrap_or_default();
         // Editors truncate a file before they write it. That must not open every destination to every user.
         if rules.is_empty() && self.has_rules {
             return Err(

@@ -1,30 +1,39 @@
 //! Gives the admin API access to the instances of the application's sagas.
 
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_admin::ManagedSaga;
 use corriere_admin::model::{SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary};
+use corriere_container::application::Application;
 use corriere_sql::saga::{Event, InstanceCount, InstanceSummary, SagaStore, Status};
-
-use crate::beans::Bean;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-pub(crate) fn managed_sagas(stores: &[Bean<SagaStore>]) -> Vec<Arc<dyn ManagedSaga>> {
-    let mut sagas: Vec<Arc<dyn ManagedSaga>> = Vec::new();
-    for store in stores {
-        for (name, _) in store.sagas() {
-            sagas.push(Arc::new(StoredSaga { store: store.clone(), name }));
-        }
+/// The stores of an application's sagas. The admin API stops after the beans, so it must not keep them alive.
+#[derive(Debug)]
+pub(crate) struct SagaStores(Vec<Weak<SagaStore>>);
+
+impl SagaStores {
+    pub(crate) fn of(application: &Application) -> Self {
+        Self(application.beans().all::<SagaStore>().map(|store| Arc::downgrade(&store.into_arc())).collect())
     }
-    sagas
+
+    pub(crate) fn managed(&self) -> Vec<Arc<dyn ManagedSaga>> {
+        let mut sagas: Vec<Arc<dyn ManagedSaga>> = Vec::new();
+        for store in self.0.iter().filter_map(Weak::upgrade) {
+            for (name, _) in store.sagas() {
+                sagas.push(Arc::new(StoredSaga { store: Arc::clone(&store), name }));
+            }
+        }
+        sagas
+    }
 }
 
 struct StoredSaga {
-    store: Bean<SagaStore>,
+    store: Arc<SagaStore>,
     name: &'static str,
 }
 

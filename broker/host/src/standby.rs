@@ -1,24 +1,21 @@
 //! Standby mode, in which the embedded broker waits for another broker to release the message store.
 
+use corriere_container::observability::Health;
 use tokio_util::sync::CancellationToken;
-
-use crate::observability::Health;
 
 /// A handle through which the embedded broker tells the application and its health checks that it is a
 /// standby.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "embedded"), expect(dead_code, reason = "only a broker can be a standby"))]
-pub(super) struct Standby {
-    pub(super) health: Health,
+pub(crate) struct Standby {
+    pub(crate) health: Health,
     /// Cancelled when the broker first finds the store locked and becomes a standby.
-    pub(super) entered: CancellationToken,
+    pub(crate) entered: CancellationToken,
 }
 
-#[cfg(feature = "embedded")]
 impl Standby {
     /// Sleeps for `interval` before the next attempt to lock the store. Meanwhile, the health checks report
     /// `reason`, which explains why the store is unavailable.
-    pub(super) async fn wait(&self, reason: &str, interval: std::time::Duration) {
+    pub(crate) async fn wait(&self, reason: &str, interval: std::time::Duration) {
         self.health.set_standby(reason);
         if !self.entered.is_cancelled() {
             self.entered.cancel();

@@ -5,6 +5,7 @@ mod commands;
 #[cfg(feature = "replication")]
 mod member;
 mod memory;
+mod server;
 mod signals;
 mod terminal;
 

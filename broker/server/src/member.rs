@@ -4,23 +4,21 @@
 //! again whenever the member becomes the leader.
 
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
-use corriere::Application;
 use corriere::config::Document;
+use corriere::{Application, ApplicationBuilder};
 use corriere_admin::model::MemberInfo;
-use corriere_container::application::{Cluster, MemberError};
-use corriere_container::config::ReplicationConfig;
-use corriere_container::observability::{MemberState, ObservedMember};
+use corriere_broker_host::config::ReplicationConfig;
+use corriere_broker_host::{Cluster, MemberError, MemberState};
 use corriere_journal::JournalOptions;
 use corriere_replication::{Condition, Error, Node, Options, ReplicatedStore, Tls};
 use corriere_store::MessageStore;
 use corriere_store::fs::Disk;
 
-use crate::signals::stop_signal;
+use crate::server::Server;
 
 #[derive(Debug, Default)]
 pub(crate) struct Member {
@@ -30,10 +28,10 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Runs until Ctrl-C or SIGTERM. Calls `announce` after each takeover.
-    pub(crate) async fn run(document: Document, announce: impl Fn(&Application)) -> Result<()> {
+    /// Runs until Ctrl-C or SIGTERM.
+    pub(crate) async fn run(server: &mut Server, document: &Document) -> Result<()> {
         let member = Arc::new(Self::default());
-        let served = member.serve(document, announce).await;
+        let served = member.serve(server, document).await;
         let stopped = match member.node.get() {
             Some(node) => node.stop().await,
             None => Ok(()),
@@ -42,37 +40,29 @@ impl Member {
         Ok(stopped?)
     }
 
-    async fn serve(self: &Arc<Self>, document: Document, announce: impl Fn(&Application)) -> Result<()> {
-        // These handlers outlive each application, so that no signal is lost while one replaces another.
-        let received = stop_signal()?;
-        let mut signal = pin!(async move {
-            let name = received.await;
-            tracing::info!("received {name}; stopping");
-        });
+    /// Returns the builder of an application whose broker stores its messages through this member.
+    pub(crate) fn builder(self: &Arc<Self>, document: Document) -> ApplicationBuilder {
+        Application::from_document(document).extension_argument(Arc::clone(self) as Arc<dyn Cluster>)
+    }
+
+    async fn serve(self: &Arc<Self>, server: &mut Server, document: &Document) -> Result<()> {
         loop {
             *self.store() = None;
-            let builder = Application::from_document(document.clone()).cluster(self.clone());
-            let app = tokio::select! {
-                biased;
-                () = &mut signal => return Ok(()),
-                started = Box::pin(builder.start()) => match started {
-                    // The term has ended during startup.
-                    Err(_) if self.store_has_failed() => continue,
-                    started => started?,
-                },
+            let app = match server.start(self.builder(document.clone())).await {
+                Ok(Some(app)) => app,
+                Ok(None) => return Ok(()),
+                // The term has ended during startup.
+                Err(_) if self.store_has_failed() => continue,
+                Err(error) => return Err(error),
             };
-            announce(&app);
-            let failure = tokio::select! {
-                biased;
-                () = &mut signal => None,
-                error = app.broker()?.failed() => Some((error, self.store_has_failed())),
-            };
+            let Some(error) = server.serve(&app).await? else { return server.stop(app).await };
+            let has_term_ended = self.store_has_failed();
+            // A signal that arrives meanwhile is the first, and waits for the next start.
             app.stop().await;
-            match failure {
-                None => return Ok(()),
-                Some((_, true)) => tracing::info!("waiting until this member leads again"),
-                Some((error, false)) => bail!("the broker failed: {error}"),
+            if !has_term_ended {
+                bail!("the broker failed: {error}");
             }
+            tracing::info!("waiting until this member leads again");
         }
     }
 
@@ -85,7 +75,8 @@ impl Member {
     }
 }
 
-impl ObservedMember for Member {
+#[async_trait]
+impl Cluster for Member {
     fn state(&self) -> MemberState {
         let status = self.node.get().map(Node::status).unwrap_or_default();
         // The replication port would mislead an operator who looks for the admin API.
@@ -102,10 +93,7 @@ impl ObservedMember for Member {
             is_damaged: status.integrity.damage.is_some(),
         }
     }
-}
 
-#[async_trait]
-impl Cluster for Member {
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String> {
         options(settings).and_then(|options| options.validate()).map_err(|error| error.to_string())
     }

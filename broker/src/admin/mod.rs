@@ -7,5 +7,6 @@ pub(crate) mod retained;
 mod scheduler;
 
 pub use browse::{PendingMessage, QueueCursor};
-pub use queue_handle::{QueueError, QueueHandle, all};
+pub use corriere_core::error::QueueError;
+pub use queue_handle::{QueueHandle, all};
 pub(crate) use scheduler::submit_scheduler_request;

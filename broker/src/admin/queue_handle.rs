@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::collections::LookupSet;
+use corriere_core::error::QueueError;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
@@ -357,26 +358,4 @@ impl QueueHandle {
         outcome.unreadable += cursor.unreachable();
         Ok(outcome)
     }
-}
-
-/// Error returned by admin operations on a queue.
-#[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum QueueError {
-    /// The queue does not exist.
-    #[error("broker `{broker}` has no queue `{queue}`{}", nearest.as_ref().map(|nearest| format!("; did you mean `{nearest}`?")).unwrap_or_default())]
-    NotFound {
-        /// The broker name.
-        broker: String,
-        /// The requested queue name.
-        queue: String,
-        /// The most similar existing queue name, if any.
-        nearest: Option<String>,
-    },
-    /// A message to import has no `JMSMessageID`.
-    #[error("cannot import a message that has no id")]
-    NoMessageId,
-    /// The broker or its store stopped during the operation.
-    #[error(transparent)]
-    Broker(#[from] ProviderError),
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -10,11 +10,9 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use corriere_container::observability::{Health, HealthReport};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
-
-use super::health::{Health, HealthReport};
-use super::sampler::Sampler;
 
 /// The upper bounds of the buckets of every histogram whose name ends in `_seconds`.
 const BUCKET_SECONDS: &[f64] = &[
@@ -58,12 +56,12 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)>
 }
 
 /// Serves requests until the future is dropped.
-pub(super) async fn serve(socket: TcpListener, health: Health, sampler: Arc<Sampler>) {
+pub(super) async fn serve(socket: TcpListener, health: Health) {
     let router = Router::new()
         .route("/health/live", get(async |State(health): State<Health>| respond(health.liveness())))
         .route("/health/ready", get(readiness))
         .route("/health/cluster", get(cluster))
-        .route("/metrics", get(scrape).with_state(sampler))
+        .route("/metrics", get(scrape))
         .fallback((
             StatusCode::NOT_FOUND,
             "available paths: /metrics, /health/live, /health/ready, /health/cluster\n",
@@ -79,7 +77,7 @@ async fn readiness(State(health): State<Health>) -> Response {
 }
 
 async fn cluster(State(health): State<Health>) -> Response {
-    match health.cluster() {
+    match health.probe("cluster") {
         Some(report) => respond(report),
         None => {
             (StatusCode::NOT_FOUND, "this process is not a member of a replicated cluster\n").into_response()
@@ -92,14 +90,14 @@ fn respond(report: HealthReport) -> Response {
     (status, Json(report)).into_response()
 }
 
-async fn scrape(State(sampler): State<Arc<Sampler>>) -> Response {
+async fn scrape(State(health): State<Health>) -> Response {
     let recorder = match &*RECORDER {
         Ok(recorder) => recorder,
         Err(reason) => return (StatusCode::NOT_FOUND, reason.as_str()).into_response(),
     };
     // Rendering thousands of series would delay the listeners that share this thread.
     let rendered = tokio::task::spawn_blocking(move || {
-        sampler.sample();
+        health.sample_metrics();
         recorder.render()
     });
     match rendered.await {

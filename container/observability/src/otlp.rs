@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_container::observability::{SpanExport, SpanLayer};
 use corriere_core::provider::TlsFiles;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
@@ -14,19 +15,16 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use parking_lot::Mutex;
-use tracing::Subscriber;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::Layer;
-use tracing_subscriber::registry::LookupSpan;
+
+inventory::submit! { SpanExport { layer, shutdown } }
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
 /// Creates the `tracing` layer that exports spans. Returns `None` if the `OTEL_*` variables specify no
 /// endpoint or disable the export.
-pub(super) fn layer<S>() -> Result<Option<impl Layer<S>>, String>
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-{
+fn layer() -> Result<Option<SpanLayer>, String> {
     let is_set_to = |name, expected| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
     let is_disabled = is_set_to("OTEL_SDK_DISABLED", "true") || is_set_to("OTEL_TRACES_EXPORTER", "none");
     let Some(endpoint) = exporter_setting("ENDPOINT").filter(|_| !is_disabled) else { return Ok(None) };
@@ -49,11 +47,11 @@ where
         .with_threads(false)
         .with_tracked_inactivity(false);
     // The layer has its own filter, so that reducing the log output with `RUST_LOG` does not break traces.
-    Ok(Some(layer.with_filter(LevelFilter::INFO)))
+    Ok(Some(layer.with_filter(LevelFilter::INFO).boxed()))
 }
 
 /// Exports the buffered spans and stops the exporter.
-pub(super) fn shutdown() {
+fn shutdown() {
     if let Some(Err(error)) = PROVIDER.get().map(SdkTracerProvider::shutdown) {
         tracing::warn!(%error, "cannot export the remaining spans");
     }
@@ -91,7 +89,7 @@ impl Client {
                 "OTEL_EXPORTER_OTLP_CLIENT_KEY requires OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE".to_owned()
             );
         }
-        let tls = corriere_net::tls::https_config(&files).map_err(|error| error.to_string())?;
+        let tls = corriere_tls::https_config(&files).map_err(|error| error.to_string())?;
         // The exporter reads the same variable, and also ignores an invalid value.
         let timeout = match exporter_setting("TIMEOUT").and_then(|text| text.parse().ok()) {
             Some(milliseconds) => Duration::from_millis(milliseconds),

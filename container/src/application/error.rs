@@ -3,18 +3,12 @@
 use std::error::Error as StdError;
 use std::fmt;
 
-use corriere_core::error::UrlError;
+use corriere_core::error::{QueueError, UrlError};
 use corriere_core::provider::ProviderError;
 use corriere_core::{DestinationError, MessageError};
-#[cfg(all(feature = "embedded", feature = "openwire"))]
-use corriere_net::BindError;
 use corriere_templates::{ConversionError, TemplateError};
 
-#[cfg(all(feature = "embedded", feature = "openwire"))]
-use super::bind_error::describe_bind_error;
 use crate::beans::BeanError;
-#[cfg(feature = "embedded")]
-use crate::config::Location;
 use crate::config::{ConfigError, UnknownDestination};
 use crate::listener::{AckModeError, ConcurrencyError};
 use crate::listener_container::ContainerError;
@@ -36,58 +30,13 @@ pub enum Error {
     /// A listener container operation failed.
     #[error(transparent)]
     Container(#[from] ContainerError),
-    /// The embedded broker failed to start.
-    #[cfg(feature = "embedded")]
-    #[error("cannot start the embedded broker: {0}")]
-    Broker(#[from] corriere_broker::StartError),
-    /// The application has no embedded broker.
-    #[cfg(feature = "embedded")]
-    #[error("this application has no embedded broker; add a `[broker]` table to its configuration")]
-    NoBroker,
-    /// An admin operation on a queue failed.
-    #[cfg(feature = "embedded")]
+    /// The embedded broker could not start, has failed or is not configured. Downcast the field to
+    /// `corriere::broker::BrokerError` to tell which.
     #[error(transparent)]
-    Queue(#[from] corriere_broker::QueueError),
-    /// The embedded broker's message store could not be opened.
-    #[cfg(feature = "embedded")]
-    #[error("{location}: cannot open the message store: {source}")]
-    Store {
-        /// The location of the configuration key that sets the data directory.
-        location: Location,
-        /// The underlying error.
-        source: Box<corriere_journal::OpenError>,
-    },
-    /// The embedded broker's SQL message store could not be opened.
-    #[cfg(all(feature = "embedded", feature = "sql"))]
-    #[error("{location}: cannot open the message store: {source}")]
-    SqlStore {
-        /// The location of the configuration key that sets the database URL.
-        location: Location,
-        /// The underlying error.
-        source: Box<corriere_sql::store::SqlStoreError>,
-    },
-    /// The embedded broker failed at runtime and has stopped.
-    #[cfg(feature = "embedded")]
-    #[error("the embedded broker failed: {0}")]
-    BrokerFailed(#[source] ProviderError),
-    /// The standalone broker's member of a replicated cluster has stopped, for example because its disk is full.
-    #[cfg(feature = "embedded")]
-    #[error("this member of the cluster has stopped: {0}")]
-    MemberFailed(Box<dyn StdError + Send + Sync>),
-    /// The embedded broker could not bind a listen address.
-    #[cfg(all(feature = "embedded", feature = "openwire"))]
-    #[error("{location}{}", describe_bind_error(location, error))]
-    Listen {
-        /// The location of the configuration key that sets the listen address.
-        location: Location,
-        /// The bind error. It is not exposed through `Error::source`, because its message may contain a
-        /// secret from an environment variable.
-        error: Box<BindError>,
-    },
-    /// `[broker]` is configured, but the `embedded` feature is disabled.
-    #[cfg(not(feature = "embedded"))]
-    #[error("`[broker]` requires the `embedded` feature, which is not enabled in this build")]
-    NotEmbedded,
+    Extension(Box<dyn StdError + Send + Sync>),
+    /// An admin operation on a queue failed.
+    #[error(transparent)]
+    Queue(#[from] QueueError),
     /// A template operation failed.
     #[error(transparent)]
     Template(#[from] TemplateError),

@@ -77,7 +77,9 @@ impl<T> Bean<T> {
 }
 
 impl<T: ?Sized> Bean<T> {
-    pub(crate) fn into_arc(self) -> Arc<T> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_arc(self) -> Arc<T> {
         self.0
     }
 }

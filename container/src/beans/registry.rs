@@ -75,7 +75,8 @@ impl Beans {
     }
 
     /// Returns all beans of type `T`, in creation order.
-    pub(crate) fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
+    #[doc(hidden)]
+    pub fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
         self.entries.iter().filter_map(|entry| entry.bean.downcast())
     }
 

@@ -240,7 +240,10 @@ fn missing(path: &[WiringStep], type_name: &str) -> String {
 /// Suggests how to define a bean of the missing type.
 fn remedy(type_name: &str, bean_types: &[&str]) -> String {
     let is = |request: BeanRequest| (request.type_name)() == type_name;
-    if type_name.starts_with("corriere_sql::") || type_name.starts_with("sqlx_core::pool::") {
+    if ["corriere_sql::", "corriere_database::", "sqlx_core::pool::"]
+        .iter()
+        .any(|it| type_name.starts_with(it))
+    {
         return "add `[data_sources.NAME]` with a `url` for this kind of database".to_owned();
     }
     if is(BeanRequest::of::<JmsTemplate>()) {

@@ -142,14 +142,12 @@ impl ListenerContainer {
     }
 
     /// Returns whether the container is running and no middleware has paused it.
-    #[cfg(any(feature = "testing", feature = "sql"))]
     pub(crate) fn is_receiving(&self) -> bool {
         let shared = self.shared();
         shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
     }
 
     /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
-    #[cfg(feature = "testing")]
     pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
         let sessions = self.shared().pool().busy_sessions();
         let awaited = |session| corriere_templates::requests::awaited(|it| it.session.is_same(session)).pop();
@@ -201,7 +199,6 @@ impl ListenerContainer {
     }
 
     /// Simulates a process crash. See [`drain::kill`].
-    #[cfg(feature = "testing")]
     pub(crate) fn kill(&self) -> impl Future<Output = ()> + use<> {
         drain::kill(self.shared())
     }

@@ -41,7 +41,6 @@ pub(super) fn close(shared: &Arc<Shared>) {
 
 /// Simulates a process crash: aborts handlers without releasing their messages or notifying the observer. The
 /// returned future completes the cleanup.
-#[cfg(feature = "testing")]
 pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
     shared.is_closed.store(true, Ordering::SeqCst);
     shared.state.send_replace(ContainerState::Stopping);

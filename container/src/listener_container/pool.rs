@@ -92,7 +92,6 @@ impl Pool {
     }
 
     /// Returns the sessions of the workers that are running the handler.
-    #[cfg(feature = "testing")]
     pub(super) fn busy_sessions(&self) -> Vec<corriere_core::Session> {
         let invocations = self.workers.values().filter_map(|worker| worker.invocation.as_ref());
         invocations.map(|invocation| invocation.delivery.session().clone()).collect()

@@ -1,7 +1,8 @@
 //! Liveness and readiness checks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
@@ -10,7 +11,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::member::{MemberState, ObservedMember};
+#[cfg(feature = "metrics")]
+use super::sampler::Sampler;
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
@@ -30,7 +32,28 @@ const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 pub struct Health {
     phase: Arc<Mutex<Phase>>,
     timeout: Duration,
-    member: Arc<OnceLock<Arc<dyn ObservedMember>>>,
+    indicators: Arc<Mutex<Vec<Arc<dyn HealthIndicator>>>>,
+    #[cfg(feature = "metrics")]
+    sampler: Arc<Sampler>,
+}
+
+/// The health and the sampled metrics of an extension. `is_running` is `false` during startup and shutdown.
+pub trait HealthIndicator: Debug + Send + Sync {
+    /// Returns the components that `probe` covers, by name. Does no I/O.
+    fn check(&self, probe: Probe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
+
+    /// Updates the extension's gauges.
+    fn sample_metrics(&self, _is_running: bool) {}
+}
+
+/// A question to the health checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Probe<'a> {
+    Liveness,
+    Readiness,
+    /// A probe that only an extension knows.
+    Named(&'a str),
 }
 
 /// The lifecycle phase of the application.
@@ -38,8 +61,7 @@ pub struct Health {
 pub(super) enum Phase {
     #[default]
     Starting,
-    /// The embedded broker is a standby. The field explains why the message store is unavailable.
-    #[cfg(feature = "embedded")]
+    /// An extension waits for another process. The field explains why.
     Standby(String),
     Running(Arc<Components>),
     Stopping,
@@ -56,33 +78,13 @@ pub(crate) struct Components {
     #[cfg(feature = "sql")]
     pub(crate) outboxes: Vec<(String, crate::beans::Bean<corriere_sql::Outbox>)>,
     #[cfg(feature = "sql")]
-    #[cfg_attr(
-        not(any(feature = "admin", feature = "metrics")),
-        expect(dead_code, reason = "only the console and the metrics show sagas")
-    )]
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only the metrics show sagas"))]
     pub(crate) saga_stores: Vec<crate::beans::Bean<corriere_sql::saga::SagaStore>>,
-    #[cfg(feature = "embedded")]
-    pub(crate) broker: Option<corriere_broker::Broker>,
-    /// The bridges of the embedded broker, with their component names.
-    #[cfg(feature = "bridge")]
-    pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
-    #[cfg(feature = "discovery")]
-    pub(crate) discovered_bridges: Arc<Mutex<super::bridges::DiscoveredBridges>>,
-}
-
-#[cfg(feature = "bridge")]
-impl Components {
-    fn all_bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
-        let bridges = self.bridges.iter().cloned();
-        #[cfg(feature = "discovery")]
-        let bridges = bridges.chain(self.discovered_bridges.lock().statuses.clone());
-        bridges.collect()
-    }
 }
 
 impl Health {
     pub(super) fn new(timeout: Duration) -> Self {
-        Self { phase: Arc::default(), timeout, member: Arc::default() }
+        Self { timeout, ..Self::default() }
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -93,50 +95,50 @@ impl Health {
         *self.phase.lock() = phase;
     }
 
-    #[cfg(feature = "embedded")]
-    pub(crate) fn set_standby(&self, reason: &str) {
+    /// Reports that the application has stopped, and releases what its extensions have registered.
+    pub(super) fn set_stopped(&self) {
+        self.set_phase(Phase::Stopped);
+        self.indicators.lock().clear();
+    }
+
+    /// Reports that the startup waits for another process.
+    #[doc(hidden)]
+    pub fn set_standby(&self, reason: &str) {
         self.set_phase(Phase::Standby(reason.to_owned()));
     }
 
-    #[cfg(feature = "embedded")]
-    pub(crate) fn set_member(&self, member: Arc<dyn ObservedMember>) {
-        self.member.get_or_init(|| member);
+    /// Adds an extension's components to the reports, until the application has stopped.
+    #[doc(hidden)]
+    pub fn add_indicator(&self, indicator: Arc<dyn HealthIndicator>) {
+        self.indicators.lock().push(indicator);
     }
 
-    /// Returns the state of the cluster's member, or `None` if the broker is not replicated.
-    pub(super) fn member(&self) -> Option<MemberState> {
-        self.member.get().map(|member| member.state())
+    /// Runs the probe that an extension offers under `name`. Returns `None` if none does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn probe(&self, name: &str) -> Option<HealthReport> {
+        let checks = self.ask_indicators(Probe::Named(name));
+        (!checks.is_empty()).then(|| HealthReport::new(checks))
     }
 
-    /// Checks that this member has caught up and that another may be stopped. Returns `None` if the broker is not
-    /// replicated.
-    #[cfg(feature = "prometheus")]
-    pub(super) fn cluster(&self) -> Option<HealthReport> {
-        let state = self.member()?;
-        let check = |is_up, problem| {
-            if is_up { ComponentHealth::UP } else { ComponentHealth::new(HealthStatus::Down, problem) }
-        };
-        let problem = if state.has_leader { "catching up" } else { "no contact with a working leader" };
-        let member = check(state.is_caught_up, problem);
-        let cluster = check(
-            state.is_cluster_complete,
-            "some member is behind or damaged, or there are fewer than three; stop no other member",
-        );
-        Some(HealthReport::new([("member".to_owned(), member), ("cluster".to_owned(), cluster)].into()))
+    fn ask_indicators(&self, probe: Probe<'_>) -> BTreeMap<String, ComponentHealth> {
+        let is_running = matches!(self.phase(), Phase::Running(_));
+        let indicators = self.indicators.lock().clone();
+        indicators.iter().flat_map(|indicator| indicator.check(probe, is_running)).collect()
     }
 
-    /// Returns the bridges with their component names, or nothing unless the application is running.
-    #[cfg(all(feature = "admin", feature = "bridge"))]
-    pub(crate) fn bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
-        let Phase::Running(components) = self.phase() else { return Vec::new() };
-        components.all_bridges()
-    }
-
-    /// Returns the application's sagas, or nothing unless the application is running.
-    #[cfg(all(feature = "admin", feature = "sql"))]
-    pub(crate) fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
-        let Phase::Running(components) = self.phase() else { return Vec::new() };
-        crate::saga::managed_sagas(&components.saga_stores)
+    /// Updates the metrics that are sampled rather than counted.
+    #[cfg(feature = "metrics")]
+    #[doc(hidden)]
+    pub fn sample_metrics(&self) {
+        let phase = self.phase();
+        let indicators = self.indicators.lock().clone();
+        for indicator in indicators {
+            indicator.sample_metrics(matches!(phase, Phase::Running(_)));
+        }
+        if let Phase::Running(components) = phase {
+            self.sampler.sample(&components);
+        }
     }
 
     /// Checks whether the application can continue without a restart. This method does no I/O.
@@ -146,7 +148,9 @@ impl Health {
     /// because a restart would not end the outage.
     #[must_use]
     pub fn liveness(&self) -> HealthReport {
-        HealthReport::new(local_checks(&self.phase(), HealthStatus::Degraded))
+        let mut checks = local_checks(&self.phase(), HealthStatus::Degraded);
+        checks.extend(self.ask_indicators(Probe::Liveness));
+        HealthReport::new(checks)
     }
 
     /// Checks whether the application can send and receive messages now.
@@ -170,11 +174,7 @@ impl Health {
         }
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
-        if let Some(member) = self.member()
-            && !member.is_leader
-        {
-            checks.insert("member".to_owned(), ComponentHealth::new(HealthStatus::Down, member.refusal()));
-        }
+        checks.extend(self.ask_indicators(Probe::Readiness));
         HealthReport::new(checks)
     }
 }
@@ -184,7 +184,6 @@ impl Health {
 fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
     let application = match phase {
         Phase::Starting => ComponentHealth::new(unavailable, "starting"),
-        #[cfg(feature = "embedded")]
         Phase::Standby(reason) => ComponentHealth::new(unavailable, format!("standby: {reason}")),
         Phase::Running(_) => ComponentHealth::UP,
         Phase::Stopping => ComponentHealth::new(unavailable, "stopping"),
@@ -192,20 +191,6 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
     };
     let mut checks = BTreeMap::from([("application".to_owned(), application)]);
     let Phase::Running(components) = phase else { return checks };
-    #[cfg(feature = "embedded")]
-    if let Some(broker) = &components.broker {
-        let health = match futures_util::FutureExt::now_or_never(broker.failed()) {
-            Some(error) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
-            None => ComponentHealth::UP,
-        };
-        checks.insert("broker".to_owned(), health);
-    }
-    // A broker still serves its own clients while another broker is unreachable.
-    #[cfg(feature = "bridge")]
-    for (name, bridge) in components.all_bridges() {
-        let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
-        checks.insert(name, bridge.problem().map_or(ComponentHealth::UP, degraded));
-    }
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
         checks.insert(format!("listeners.{}", container.listener().id), health);
@@ -336,9 +321,11 @@ pub struct ComponentHealth {
 }
 
 impl ComponentHealth {
-    const UP: Self = Self { status: HealthStatus::Up, detail: None };
+    #[doc(hidden)]
+    pub const UP: Self = Self { status: HealthStatus::Up, detail: None };
 
-    fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
+    #[doc(hidden)]
+    pub fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
         Self { status, detail: Some(detail.into()) }
     }
 }

@@ -17,9 +17,23 @@ use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::registry::{LookupSpan, Registry};
 
 use super::log_writer::LogWriter;
+
+/// Adds an exporter of spans to the default subscriber. Register it with `inventory::submit!`.
+#[derive(Debug)]
+pub struct SpanExport {
+    /// Returns the exporter's layer, `None` if the export is not configured, or the reason why it cannot work.
+    pub layer: fn() -> Result<Option<SpanLayer>, String>,
+    /// Exports the buffered spans and stops the exporter.
+    pub shutdown: fn(),
+}
+
+/// The layer of a [`SpanExport`].
+pub type SpanLayer = Box<dyn Layer<Registry> + Send + Sync>;
+
+inventory::collect!(SpanExport);
 
 thread_local! {
     static BOOTSTRAP: Cell<Option<DefaultGuard>> = const { Cell::new(None) };
@@ -27,7 +41,7 @@ thread_local! {
 
 /// Logs the events of the current thread to standard error until [`finish_bootstrap`] is called.
 pub(crate) fn begin_bootstrap() {
-    BOOTSTRAP.set(Some(set_default(standard_error())));
+    BOOTSTRAP.set(Some(set_default(standard_error(Registry::default()))));
 }
 
 /// Removes the temporary bootstrap subscriber, then installs the default global subscriber if the program has
@@ -41,14 +55,12 @@ pub(crate) fn finish_bootstrap() {
         tracing::callsite::rebuild_interest_cache();
         return;
     }
-    #[cfg(not(feature = "opentelemetry"))]
-    install(standard_error());
-    #[cfg(feature = "opentelemetry")]
-    match super::otlp::layer() {
-        Ok(Some(layer)) => install(standard_error().with(layer)),
-        Ok(None) => install(standard_error()),
+    let layer = inventory::iter::<SpanExport>().next().map_or(Ok(None), |export| (export.layer)());
+    match layer {
+        Ok(None) => install(standard_error(Registry::default())),
+        Ok(Some(layer)) => install(standard_error(Registry::default().with(layer))),
         Err(error) => {
-            install(standard_error());
+            install(standard_error(Registry::default()));
             tracing::error!("traces will not be exported: {error}");
         }
     }
@@ -56,11 +68,15 @@ pub(crate) fn finish_bootstrap() {
 
 /// Exports the spans that are still buffered. Blocks for at most five seconds.
 pub(crate) fn flush() {
-    #[cfg(feature = "opentelemetry")]
-    super::otlp::shutdown();
+    for export in inventory::iter::<SpanExport> {
+        (export.shutdown)();
+    }
 }
 
-fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
+fn standard_error<S>(subscriber: S) -> impl Subscriber + Send + Sync
+where
+    S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
+{
     // The log format omits spans. Disabling them avoids the cost of two spans per message.
     let events = filter_fn(|metadata| !metadata.is_span()).with_max_level_hint(LevelFilter::TRACE);
     let layer = tracing_subscriber::fmt::layer()
@@ -70,7 +86,7 @@ fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
         .log_internal_errors(false)
         .fmt_fields(EscapedFields)
         .event_format(SingleLineFormat);
-    tracing_subscriber::registry().with(layer.with_filter(log_filter().and(events)))
+    subscriber.with(layer.with_filter(log_filter().and(events)))
 }
 
 /// Returns the filter that `RUST_LOG` specifies, or the default filter if the value is invalid.

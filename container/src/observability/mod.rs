@@ -4,19 +4,10 @@
 //! metrics, the management endpoint and distributed tracing. The "Observability" chapter of the user guide
 //! lists the metrics and spans.
 
-#[cfg(any(feature = "discovery", all(feature = "metrics", feature = "bridge")))]
-pub(crate) mod bridges;
-#[cfg(all(feature = "metrics", feature = "embedded"))]
-mod broker_metrics;
-#[cfg(feature = "prometheus")]
-mod endpoint;
 mod health;
 mod log_writer;
 pub(crate) mod logging;
-mod member;
 mod monitor;
-#[cfg(feature = "opentelemetry")]
-mod otlp;
 #[cfg(feature = "metrics")]
 mod sampler;
 
@@ -26,6 +17,9 @@ pub(crate) use health::Components;
 pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
 pub use log_writer::LogWriter;
 pub use logging::{EscapedFields, log_filter};
-#[doc(hidden)]
-pub use member::{MemberState, ObservedMember};
 pub(crate) use monitor::Monitor;
+#[doc(hidden)]
+pub use {
+    health::{HealthIndicator, Probe},
+    logging::{SpanExport, SpanLayer},
+};

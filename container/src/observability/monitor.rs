@@ -1,52 +1,38 @@
-//! Ties the health state, the metrics sampler and the management endpoint to the application's lifecycle.
+//! Ties the health state and the sampling of metrics to the application's lifecycle.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::task::JoinSet;
+use corriere_core::cargo_feature;
 
 use super::health::{Components, Health, Phase};
-use crate::config::{ConfigError, ConfigErrors, ManagementConfig, Setting};
+use crate::config::{ConfigError, ConfigErrors, ManagementConfig};
+use crate::extension;
 
-/// The monitoring services of one application. Dropping the monitor stops them.
+/// The monitoring of one application. Dropping the monitor stops it.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     health: Health,
-    /// The address that the management endpoint is bound to.
-    address: Option<SocketAddr>,
-    tasks: JoinSet<()>,
+    #[cfg(feature = "metrics")]
+    _sampling: Option<tokio_util::task::AbortOnDropHandle<()>>,
 }
 
 impl Monitor {
-    /// Reports the configuration errors that can be detected before startup.
+    /// Rejects `management.listen` if no extension would serve it.
     pub(crate) fn check(config: &ManagementConfig, problems: &mut ConfigErrors) {
-        if let Some(Err(error)) = config.listen.as_ref().map(parse_address) {
-            problems.push(error);
+        let is_served = extension::linked().iter().any(|it| it.phase() == extension::Phase::Management);
+        if !is_served && let Some(listen) = &config.listen {
+            let reason = format!("this key {}", cargo_feature::required("prometheus"));
+            problems.push(ConfigError::Invalid { location: listen.location.clone(), reason });
         }
     }
 
-    /// Starts the monitor.
-    ///
-    /// The monitor must start before the broker for two reasons. Liveness probes must succeed while the
-    /// broker recovers its store, and the metrics recorder must exist before the first message is sent.
-    pub(crate) fn start(config: &ManagementConfig) -> Result<Self, ConfigError> {
-        #[cfg_attr(not(feature = "metrics"), expect(unused_mut, reason = "this build starts no tasks"))]
-        let mut monitor =
-            Self { health: Health::new(config.health_timeout), address: None, tasks: JoinSet::new() };
-        #[cfg(feature = "metrics")]
-        {
-            let sampler = Arc::new(super::sampler::Sampler::new(monitor.health()));
-            #[cfg(feature = "prometheus")]
-            if let Some(listen) = &config.listen {
-                let (socket, address) = super::endpoint::bind(parse_address(listen)?)
-                    .map_err(|error| listen_error(listen, &format!("cannot bind the address: {error}")))?;
-                monitor.tasks.spawn(super::endpoint::serve(socket, monitor.health(), Arc::clone(&sampler)));
-                monitor.address = Some(address);
-                tracing::info!("management endpoint is listening on http://{address}");
-            }
-            monitor.tasks.spawn(sampler.run());
+    pub(crate) fn start(config: &ManagementConfig) -> Self {
+        let health = Health::new(config.health_timeout);
+        Self {
+            #[cfg(feature = "metrics")]
+            _sampling: Some(tokio_util::task::AbortOnDropHandle::new(tokio::spawn(sample(health.clone())))),
+            health,
         }
-        Ok(monitor)
     }
 
     pub(crate) fn set_running(&self, components: Components) {
@@ -57,39 +43,23 @@ impl Monitor {
         self.health.set_phase(Phase::Stopping);
     }
 
-    /// Stops the monitor and waits until the port of the management endpoint is free.
-    pub(crate) async fn stop(mut self) {
-        self.tasks.shutdown().await;
-    }
-
     pub(crate) fn health(&self) -> Health {
         self.health.clone()
-    }
-
-    pub(crate) fn address(&self) -> Option<SocketAddr> {
-        self.address
     }
 }
 
 impl Drop for Monitor {
     fn drop(&mut self) {
-        self.health.set_phase(Phase::Stopped);
+        self.health.set_stopped();
     }
 }
 
-fn parse_address(listen: &Setting<String>) -> Result<SocketAddr, ConfigError> {
-    if !cfg!(feature = "prometheus") {
-        return Err(listen_error(
-            listen,
-            "this key requires the Cargo feature `prometheus`, which is not enabled",
-        ));
+/// Updates the sampled metrics periodically until the future is dropped.
+#[cfg(feature = "metrics")]
+async fn sample(health: Health) {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        health.sample_metrics();
     }
-    listen
-        .value
-        .parse()
-        .map_err(|_| listen_error(listen, "expected an IP address and a port, such as \"127.0.0.1:9464\""))
-}
-
-fn listen_error(listen: &Setting<String>, reason: &str) -> ConfigError {
-    ConfigError::Invalid { location: listen.location.clone(), reason: reason.to_owned() }
 }

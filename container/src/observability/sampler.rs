@@ -1,10 +1,9 @@
-//! Publishes the state of the listeners and of the embedded broker as metrics. The state is sampled
+//! Publishes the state of the listeners as metrics. The state is sampled
 //! periodically, so these metrics add no per-message overhead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use corriere_core::log::DROPPED_LINES;
 use corriere_core::provider::LagGauge;
@@ -12,11 +11,9 @@ use corriere_core::{Clock, Destination, DiscardReason};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use super::health::{Health, Phase};
+use super::health::Components;
 use crate::job::JobStatus;
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
-
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
@@ -31,40 +28,16 @@ const LISTENER_GAUGES: &[ListenerGauge] = &[
     ("corriere_listener_stalled_workers", "Workers whose handler is stalled.", |status| status.stalled),
 ];
 
+#[derive(Debug, Default)]
 pub(super) struct Sampler {
-    health: Health,
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
     /// The latest lag of each subscription, or `None` if it has no consumer any more.
     lags: Mutex<HashMap<SubscriptionLabels, Option<u64>>>,
-    #[cfg(feature = "embedded")]
-    broker: Mutex<super::broker_metrics::BrokerMetrics>,
 }
 
 impl Sampler {
-    pub(super) fn new(health: Health) -> Self {
-        Self {
-            health,
-            listeners: Mutex::default(),
-            lags: Mutex::default(),
-            #[cfg(feature = "embedded")]
-            broker: Mutex::default(),
-        }
-    }
-
-    /// Updates the sampled metrics periodically until the future is dropped.
-    pub(super) async fn run(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
-            self.sample();
-        }
-    }
-
-    pub(super) fn sample(&self) {
-        if let Some(member) = self.health.member() {
-            member.record();
-        }
-        let Phase::Running(components) = self.health.phase() else { return };
+    pub(super) fn sample(&self, components: &Components) {
         self.sample_listeners(&components.listeners);
         self.sample_lags();
         describe_counter!("corriere_clock_steps_total", "Steps of the system clock by a second or more.");
@@ -89,20 +62,6 @@ impl Sampler {
                 "Instances with a message that they failed to process."
             );
             gauge!("corriere_saga_failing_instances", "saga" => saga).set(failing as f64);
-        }
-        #[cfg(feature = "bridge")]
-        for (component, bridge) in &components.bridges {
-            let mut totals = super::bridges::BridgeTotals::default();
-            totals.add(bridge);
-            totals.record(component.strip_prefix("bridges.").unwrap_or(component));
-        }
-        #[cfg(feature = "discovery")]
-        for (name, totals) in &components.discovered_bridges.lock().totals {
-            totals.record(name);
-        }
-        #[cfg(feature = "embedded")]
-        if let Some(broker) = &components.broker {
-            self.broker.lock().sample(broker);
         }
     }
 

@@ -6,8 +6,6 @@
 mod admission;
 mod call;
 mod failure;
-#[cfg(feature = "admin")]
-mod managed;
 mod reader;
 mod state;
 mod timeout;
@@ -25,8 +23,6 @@ use serde::de::DeserializeOwned;
 pub use self::admission::{SagaRole, SagaRoute};
 pub use self::call::SagaCall;
 pub(crate) use self::failure::{Custody, FailedStep};
-#[cfg(feature = "admin")]
-pub(crate) use self::managed::managed_sagas;
 pub use self::reader::{SagaError, SagaSnapshot, Sagas};
 pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
 pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};

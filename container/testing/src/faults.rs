@@ -12,7 +12,7 @@ use corriere_core::{Clock, Destination};
 use parking_lot::Mutex;
 
 use super::transport::Endpoint;
-use crate::application::TEST_SCHEME;
+use corriere_container::harness::TEST_SCHEME;
 
 /// The providers of the running test applications, by address.
 static PROVIDERS: Mutex<BTreeMap<String, Weak<FaultProvider>>> = Mutex::new(BTreeMap::new());

@@ -7,8 +7,9 @@ use corriere_core::{Destination, Selector};
 
 use super::running_app::{RunningTestApp, WAIT_TIMEOUT};
 use super::stats::ListenerStats;
-use crate::listener::ListenerDef;
-use crate::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_container::harness;
+use corriere_container::listener::ListenerDef;
+use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The number of consecutive polls with unchanged statistics after which a non-empty queue is considered
@@ -108,9 +109,9 @@ impl RunningTestApp {
             let delayed = broker.delayed(destination);
             let status = container.status();
             let waiting =
-                container.awaited_requests().iter().filter(|queue| self.is_unanswered(queue)).count();
+                harness::awaited_requests(container).iter().filter(|queue| self.is_unanswered(queue)).count();
             // The messages that a waiting worker has prefetched cannot be processed either.
-            let is_receiving = container.is_receiving() && waiting == 0;
+            let is_receiving = harness::is_receiving(container) && waiting == 0;
             let has_work =
                 is_receiving && (counts.in_flight > 0 || status.subscribed < status.workers.max(1));
             // Wait for pending writes, which a crash would otherwise lose.
@@ -134,13 +135,13 @@ impl RunningTestApp {
 
     /// Claims the due occurrence of a job. Returns whether it has yet to reach the broker.
     async fn fire_job(&self, container: &ListenerContainer) -> bool {
-        let Some(job) = &container.settings().job else { return false };
-        if !container.is_receiving() || !container.awaited_requests().is_empty() {
+        if !harness::is_receiving(container) || !harness::awaited_requests(container).is_empty() {
             return false;
         }
         // The job's status must be read after its run has ended.
         let is_busy = container.status().busy > 0;
-        if job.tick().await.is_none() {
+        let Some(must_wait) = harness::claim_due_occurrences(container).await else { return false };
+        if must_wait {
             return true;
         }
         #[cfg(feature = "sql")]
@@ -156,7 +157,7 @@ impl RunningTestApp {
     fn is_unanswered(&self, queue: &Destination) -> bool {
         let DestinationStats { pending, in_flight, .. } = self.broker().counts(queue).unwrap_or_default();
         let consumes = |container: &ListenerContainer| {
-            container.is_receiving() && container.settings().destination.includes(queue)
+            harness::is_receiving(container) && container.settings().destination.includes(queue)
         };
         let has_responder = self.application().listener_registry().all().iter().any(consumes);
         let is_unattended = !has_responder && in_flight == 0;
@@ -189,5 +190,5 @@ impl RunningTestApp {
 fn describe_waits(container: &ListenerContainer) -> String {
     let id = container.listener().id;
     let describe = |destination| format!("; listener `{id}` is waiting for a reply from {destination}");
-    container.awaited_requests().into_iter().map(describe).collect()
+    harness::awaited_requests(container).into_iter().map(describe).collect()
 }

@@ -20,16 +20,17 @@ mod transport;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use corriere_core::{Clock, Timestamp};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 use tempfile::TempDir;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::application::ApplicationBuilder;
-use crate::beans::Bean;
-use crate::config::Document;
-use crate::listener::ListenerDef;
-use crate::observability::logging;
+use corriere_container::application::ApplicationBuilder;
+use corriere_container::beans::Bean;
+use corriere_container::config::Document;
+use corriere_container::harness;
+use corriere_container::listener::ListenerDef;
+use corriere_container::observability::log_filter;
 pub use running_app::RunningTestApp;
 use setup::{Customizer, Setup};
 pub use stats::{CountAssertion, ListenerStats};
@@ -113,14 +114,15 @@ impl TestApp {
     /// replaced beans are not called.
     pub fn bean<T: Send + Sync + 'static>(mut self, value: T) -> Self {
         let bean = Bean::new(value);
-        self.customizers.push(Box::new(move |builder| builder.shared_bean(bean.clone())));
+        self.customizers.push(Box::new(move |builder| harness::share_bean(builder, None, bean.clone())));
         self
     }
 
     /// Like [`TestApp::bean`], but with an explicit name. Replaces only the configured bean with that name.
     pub fn named_bean<T: Send + Sync + 'static>(mut self, name: &str, value: T) -> Self {
         let (name, bean) = (name.to_owned(), Bean::new(value));
-        self.customizers.push(Box::new(move |builder| builder.named_shared_bean(&name, bean.clone())));
+        self.customizers
+            .push(Box::new(move |builder| harness::share_bean(builder, Some(&name), bean.clone())));
         self
     }
 
@@ -136,7 +138,7 @@ impl TestApp {
 
     /// Connects the application to the test broker over OpenWire on a free port of 127.0.0.1, as it would connect to
     /// a server. By default, it connects in process, like `vm://`. The manual clock and the injected faults work
-    /// in both cases.
+    /// in both cases. Needs the feature `openwire`.
     #[cfg(feature = "openwire")]
     pub fn over_tcp(mut self) -> Self {
         self.transport = Transport::Tcp;
@@ -207,6 +209,6 @@ where
 fn init_logging() {
     if std::env::var_os("RUST_LOG").is_some() {
         let subscriber = tracing_subscriber::fmt().with_test_writer().with_max_level(LevelFilter::TRACE);
-        logging::install(subscriber.finish().with(logging::log_filter()));
+        harness::install_logging(subscriber.finish().with(log_filter()));
     }
 }

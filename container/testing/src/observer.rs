@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use crate::listener_container::{DeliveryObserver, DeliveryOutcome, DeliveryReport};
+use corriere_container::listener_container::{DeliveryObserver, DeliveryOutcome, DeliveryReport};
 
 /// Delivery outcomes, by listener id.
 #[derive(Debug, Default)]

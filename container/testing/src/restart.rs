@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use corriere_broker::Broker;
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 
 use super::running_app::RunningTestApp;
 use super::setup::Instance;
-use crate::application::Application;
-use crate::listener_container::ListenerContainer;
+use corriere_container::application::Application;
+use corriere_container::harness;
 
 impl RunningTestApp {
     /// Simulates `kill -9` and restarts the application. All written data survives, whether fsynced or not.
@@ -38,7 +38,7 @@ impl RunningTestApp {
         .await
     }
 
-    /// Stops the application with [`Application::stop`](crate::application::Application::stop) and restarts
+    /// Stops the application with [`Application::stop`](corriere_container::application::Application::stop) and restarts
     /// it on the same store. The clock and the beans registered by the test are preserved.
     ///
     /// # Panics
@@ -80,7 +80,7 @@ impl RunningTestApp {
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);
         let containers = application.as_ref().map(Application::containers).unwrap_or_default();
-        let kills: Vec<_> = containers.iter().map(ListenerContainer::kill).collect();
+        let kills: Vec<_> = containers.iter().map(harness::kill).collect();
         stop(broker).await;
         for kill in kills {
             kill.await;

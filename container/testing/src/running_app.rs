@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use corriere_broker::Broker;
 use corriere_core::{Clock, ConnectionFactory, Destination, Message};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::setup::{Instance, STOPPED};
-use crate::application::Application;
-use crate::config::Destinations;
+use corriere_container::application::Application;
+use corriere_container::config::Destinations;
 
 /// Timeout for every wait in the harness. The test fails if the timeout expires.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

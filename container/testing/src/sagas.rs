@@ -2,12 +2,11 @@
 
 use std::fmt::Display;
 
-use corriere_core::Timestamp;
 use corriere_sql::saga::SagaStore;
 
 use super::running_app::RunningTestApp;
-use crate::application::update_ready_sagas;
-use crate::saga::{SagaSnapshot, SagaState, Sagas};
+use corriere_container::harness;
+use corriere_container::saga::{SagaSnapshot, SagaState, Sagas};
 
 impl RunningTestApp {
     /// Waits until the application is [idle](Self::idle), and returns the state of the instance `key` of the saga `S`.
@@ -36,17 +35,8 @@ impl RunningTestApp {
 
     /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The listeners must be idle.
     pub(super) async fn release_due_saga_messages(&self) -> bool {
-        let registry = self.application().listener_registry();
-        // The test knows what the application would conclude only after waiting.
-        for container in registry.all() {
-            if container.is_receiving() {
-                container.catch_up().reach(Timestamp(u64::MAX));
-            } else {
-                container.catch_up().fall_behind(self.clock().steady());
-            }
-        }
+        harness::assume_sagas_caught_up(self.application());
         let stores: Vec<_> = self.application().beans().all::<SagaStore>().collect();
-        update_ready_sagas(&stores, &registry);
         let mut is_due = false;
         for store in stores {
             is_due |= store.release_due().await.unwrap_or(true);

@@ -5,19 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_broker_host::config::EmbeddedBrokerConfig;
+use corriere_broker_host::{broker_settings, journal_options};
 use corriere_core::Clock;
 use corriere_journal::JournalStore;
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 use tempfile::TempDir;
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
 use super::transport::Transport;
-use crate::application::{
-    Application, ApplicationBuilder, SAGA_DATABASE_KEY, broker_settings, journal_options, saga_database_url,
-};
-use crate::config::Document;
-use crate::listener::ListenerDef;
+use corriere_container::application::{Application, ApplicationBuilder};
+use corriere_container::config::Document;
+use corriere_container::harness::{self, Harness};
+use corriere_container::listener::ListenerDef;
 
 /// The store directory in the simulated file system.
 const DIRECTORY: &str = "/test";
@@ -69,7 +70,7 @@ impl Setup {
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
         let configuration = self.document.read(&ids).unwrap_or_else(|error| panic!("{error}"));
-        let table = configuration.broker.unwrap_or_default();
+        let table = EmbeddedBrokerConfig::of(&configuration).unwrap_or_default();
         let config = broker_settings(&table);
         let mut options = journal_options(&table, Path::new(DIRECTORY));
         if table.store.explicit.get("max_file_length").is_none() {
@@ -96,20 +97,16 @@ impl Setup {
         context: &str,
     ) -> Application {
         let mut builder = Application::from_document(self.document.clone())
-            .connected_to(faults.url())
-            .observed_by(Arc::clone(outcomes) as _)
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
         for customize in &self.customizers {
             builder = customize(builder);
         }
-        if builder.needs_saga_database() {
-            let directory = self.databases.get_or_insert_with(super::database_directory);
-            builder = builder.set(SAGA_DATABASE_KEY, saga_database_url(directory.path()));
-        }
+        let directory = || self.databases.get_or_insert_with(super::database_directory).path().to_owned();
+        let builder = harness::place_saga_database(builder, directory);
         let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
-        builder
-            .treat_beans_as_fakes()
+        Harness { url: faults.url(), observer: Arc::clone(outcomes) as _ }
+            .attach(builder)
             .start()
             .await
             .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"))

@@ -11,7 +11,7 @@ use super::diagnostics::{ConfigError, ConfigErrors, origin, secret};
 use super::reader::ConfigReader;
 use super::source::file::{self, ConfigFile};
 use super::source::{environment, placeholder};
-use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path, schema};
+use super::{Configuration, EffectiveConfig, ListenerDefaults, external, key_path};
 
 /// A raw configuration that has not been validated yet.
 ///
@@ -177,13 +177,11 @@ impl Document {
     /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
     pub fn list(&self, listeners: &[&str]) -> Result<EffectiveConfig, ConfigError> {
         let list = |reader: &ConfigReader<'_>, configuration: &Configuration| {
-            let preset = configuration.broker.as_ref().and_then(|broker| broker.preset);
+            let preset = configuration.local_provider.as_ref().and_then(|provider| provider.preset);
             let files = self.files.iter().map(|file| file.named.name.clone()).collect();
             let mut listing = EffectiveConfig::new(files, reader, preset);
-            if let Some(broker) = &configuration.broker {
-                // This default depends on `store_limit`.
-                let length = format!("\"{}\"", schema::size(broker.store.max_file_length));
-                listing.set_default(&["broker"], &["store", "max_file_length"], &length, "default");
+            for table in external::tables() {
+                (table.list)(configuration, &mut listing);
             }
             listing
         };

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use config::Value;
 use corriere_core::provider::Password;
-use corriere_core::{DeliveryMode, Destination, DestinationKind, Priority};
+use corriere_core::{DeliveryMode, Destination, DestinationKind, DestinationPattern, Priority, Selector};
 use corriere_templates::ReceiveTimeout;
 
 use crate::reader::TableReader;
 use crate::schema::{KeySchema, Kind};
 use crate::table::Table;
-use crate::{AckMode, Concurrency, Named, Setting, value};
+use crate::{AckMode, Concurrency, ConfigError, Named, Preset, Setting, value};
 
 /// The type of a key: a single value, a nested [`trait@Table`], or [`Named`] tables. `Option` makes a key optional,
 /// and [`Setting`] adds its location.
-pub(crate) trait Field: Sized {
+pub trait Field: Sized {
     const KIND: Kind;
     const IS_OPTIONAL: bool = false;
 
@@ -24,7 +24,7 @@ pub(crate) trait Field: Sized {
 }
 
 /// Returns the schema of a key of type `T`, before the options in `#[key(…)]` are applied.
-pub(crate) const fn key<T: Field>(name: &'static str, description: &'static str) -> KeySchema {
+pub const fn key<T: Field>(name: &'static str, description: &'static str) -> KeySchema {
     KeySchema::new(name, description, T::KIND, T::IS_OPTIONAL)
 }
 
@@ -66,6 +66,8 @@ impl<T: Table> Field for Named<T> {
 }
 
 /// Implements [`Field`] for a single value, given its kind and a function that parses it.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! scalar {
     ($type:ty, $kind:expr, $parse:expr) => {
         impl $crate::field::Field for $type {
@@ -82,6 +84,8 @@ macro_rules! scalar {
 }
 
 /// Implements [`Field`] for an enum, given the word for each variant.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! choice {
     ($type:ty { $($word:literal => $variant:ident),+ $(,)? }) => {
         $crate::field::scalar!($type, $crate::schema::Kind::OneOf(&[$($word),+]), |found| {
@@ -93,7 +97,7 @@ macro_rules! choice {
     };
 }
 
-pub(crate) use {choice, scalar};
+pub use {choice, scalar};
 
 scalar!(bool, Kind::Boolean, value::boolean);
 scalar!(u8, Kind::Integer { min: 0, max: u8::MAX as i64 }, integer);
@@ -117,6 +121,7 @@ scalar!(
     Kind::List("queues and topics such as [\"orders.>\", \"topic://prices.*\"]"),
     destinations
 );
+choice!(Preset { "activemq" => ActiveMq });
 choice!(DeliveryMode { "persistent" => Persistent, "non_persistent" => NonPersistent });
 choice!(AckMode {
     "auto" => Auto,
@@ -126,6 +131,29 @@ choice!(AckMode {
     "transacted" => Transacted,
     "manual" => Manual,
 });
+
+// A pattern with a key of its own is for topics. Other tables have the keys `queue` and `topic`.
+scalar!(
+    DestinationPattern,
+    Kind::Text("a topic name, optionally with `*` or `>` wildcard segments"),
+    |found| { Self::topic(&value::string(found)?).ok() }
+);
+
+impl Field for Selector {
+    const KIND: Kind = Kind::Text("a message selector");
+
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
+        match Self::parse(&<String as Field>::read(table, key)?) {
+            Ok(selector) => Some(selector),
+            Err(error) => {
+                let (location, reason) = (table.location(key.name), error.to_string());
+                let expected = || "a message selector".to_owned();
+                table.report(location.error(expected, |location| ConfigError::Invalid { location, reason }));
+                None
+            }
+        }
+    }
+}
 
 fn integer<T: TryFrom<i64>>(found: &Value) -> Option<T> {
     value::integer(found)?.try_into().ok()

@@ -3,14 +3,13 @@
 //! A [`Document`] merges the sources into one tree in which each value records its origin, so that errors can
 //! point at the source line. It reads that tree into a [`Configuration`], which has one struct per table. Those
 //! structs, in the `tables` module, are the only declaration of the keys: the reader, the JSON Schema and the
-//! configuration reference are derived from them.
+//! configuration reference are derived from them. Another crate can add a table with an [`ExternalTable`].
 //!
 //! ```
 //! use corriere_config::Document;
 //!
-//! let document = Document::from_text("config.toml", "[broker]\nmemory_limit = \"1GiB\"")?;
-//! let broker = document.read(&[])?.broker.expect("the table is present");
-//! assert_eq!((broker.name.as_str(), broker.memory_limit), ("local", 1 << 30));
+//! let document = Document::from_text("config.toml", "[management]\nhealth_timeout = \"5s\"")?;
+//! assert_eq!(document.read(&[])?.management.health_timeout.as_secs(), 5);
 //! # Ok::<(), corriere_config::ConfigError>(())
 //! ```
 //!
@@ -22,17 +21,25 @@ mod destinations;
 mod diagnostics;
 mod document;
 mod effective;
-mod field;
+mod external;
 mod key_path;
 mod preset;
-mod reader;
-#[doc(hidden)]
-pub mod schema;
 mod source;
-mod table;
 mod tables;
 mod unsupported;
-mod value;
+
+// What `#[derive(Table)]` needs, also in other crates. Its code names this crate.
+extern crate self as corriere_config;
+#[doc(hidden)]
+pub mod field;
+#[doc(hidden)]
+pub mod reader;
+#[doc(hidden)]
+pub mod schema;
+#[doc(hidden)]
+pub mod table;
+#[doc(hidden)]
+pub mod value;
 
 pub use ack_mode::{AckMode, AckModeError};
 pub use concurrency::{Concurrency, ConcurrencyError};
@@ -41,19 +48,18 @@ pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
 pub use diagnostics::{ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name};
 pub use document::Document;
 pub use effective::EffectiveConfig;
+pub use external::ExternalTable;
 pub use preset::Preset;
 pub use schema::json_schema;
 pub use source::definition::ListenerDefaults;
 pub use source::environment::parse_list;
 pub use table::{ExplicitKeys, Named};
 pub use tables::{
-    ApplicationConfig, BatchSettings, BeanConfig, BridgeConfig, BridgeDirection, CircuitBreakerSettings,
-    ClientTlsConfig, Configuration, ConnectionFactoryConfig, DataSourceConfig, DeadLetterConfig,
-    EmbeddedBrokerConfig, ForwardConfig, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
-    ListenerContainerConfig, ListenerOptions, LoginConfig, ManagementConfig, MessageConverterConfig,
-    NetworkConfig, OidcConfig, PatternConfig, PermissionConfig, PolicyConfig, PrefetchConfig,
-    RateLimitSettings, ReplicationConfig, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
-    UserKeys, VirtualTopicConfig,
+    ApplicationConfig, BatchSettings, BeanConfig, CircuitBreakerSettings, ClientTlsConfig, Configuration,
+    ConnectionFactoryConfig, DataSourceConfig, ErrorMessages, IdempotentSettings, ListenerConfig,
+    ListenerContainerConfig, ListenerOptions, LocalProvider, MAXIMUM_PREFETCH, ManagementConfig,
+    MessageConverterConfig, PrefetchConfig, QueueOrTopic, RateLimitSettings, ReplyConfig, TemplateConfig,
+    UserKeys,
 };
 pub use value::{boolean, parse_duration};
 

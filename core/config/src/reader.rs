@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::Arc;
 
 use config::{Map, Value, ValueKind};
@@ -14,7 +15,7 @@ use super::diagnostics::{
 use super::schema::{self, KeySchema, Kind, Shape};
 use super::source::file::ConfigFile;
 use super::{Preset, key_path, value};
-use crate::unsupported;
+use crate::{external, unsupported};
 
 /// Reads values from the merged configuration tree and collects the errors that it finds.
 pub(super) struct ConfigReader<'a> {
@@ -204,6 +205,9 @@ impl<'a> ConfigReader<'a> {
     }
 
     fn report_unknown(&self, path: &[&str], known: &[&str]) {
+        if let Some(reason) = external::missing_feature(path) {
+            return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
+        }
         if let Some(advice) = unsupported::advice(path) {
             let reason = format!("this key is not supported; {advice}");
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
@@ -219,7 +223,7 @@ impl<'a> ConfigReader<'a> {
 
 /// Reads the keys of one table.
 #[derive(Clone)]
-pub(super) struct TableReader<'a> {
+pub struct TableReader<'a> {
     reader: &'a ConfigReader<'a>,
     path: Vec<&'a str>,
     /// `None` if the table is absent.
@@ -228,24 +232,31 @@ pub(super) struct TableReader<'a> {
     base: Option<Box<TableReader<'a>>>,
 }
 
+impl fmt::Debug for TableReader<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The values may be secret.
+        f.debug_struct("TableReader").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
 impl<'a> TableReader<'a> {
     /// Makes this table and its nested tables inherit their unset keys from `base`.
-    pub(super) fn inheriting(self, base: Option<Self>) -> Self {
+    pub fn inheriting(self, base: Option<Self>) -> Self {
         Self { base: base.map(Box::new), ..self }
     }
 
     /// Returns the last segment of the table's path.
-    pub(super) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         self.path.last().copied().unwrap_or_default().to_owned()
     }
 
     /// Returns the value that this table itself has for `key`.
-    pub(super) fn get(&self, key: &str) -> Option<&'a Value> {
+    pub fn get(&self, key: &str) -> Option<&'a Value> {
         self.values?.get(key)
     }
 
     /// Iterates over the keys and values that this table itself has.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&'a String, &'a Value)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&'a String, &'a Value)> {
         self.values.into_iter().flatten()
     }
 
@@ -263,7 +274,7 @@ impl<'a> TableReader<'a> {
 
     /// Parses the value of `key`, and reports it if it is invalid or missing. Falls back to the default, even
     /// after an error, so that validation can continue.
-    pub(super) fn value<T>(&self, key: &KeySchema, parse: impl Fn(&Value) -> Option<T>) -> Option<T> {
+    pub fn value<T>(&self, key: &KeySchema, parse: impl Fn(&Value) -> Option<T>) -> Option<T> {
         let owner = self.owner(key.name);
         match owner.get(key.name) {
             // The placeholder that could not be resolved has been reported.
@@ -282,7 +293,7 @@ impl<'a> TableReader<'a> {
     }
 
     /// Reports that the value of `key` is invalid, with a suggestion if it looks like a misspelling.
-    pub(super) fn reject(&self, key: &KeySchema) {
+    pub fn reject(&self, key: &KeySchema) {
         let Some(value) = self.get(key.name) else { return };
         let mut expected = key.expected();
         if let (Kind::OneOf(words), Some(found)) = (key.kind, value::string(value))
@@ -315,7 +326,7 @@ impl<'a> TableReader<'a> {
     }
 
     /// Returns a reader for a nested table, if it is present and valid.
-    pub(super) fn table(&self, key: &'a str) -> Option<Self> {
+    pub fn table(&self, key: &'a str) -> Option<Self> {
         let base = self.base.as_ref().and_then(|base| base.table(key));
         let Some(value) = self.get(key) else { return base };
         let values = self.reader.as_table(value, &self.path_to(key))?;
@@ -323,36 +334,36 @@ impl<'a> TableReader<'a> {
     }
 
     /// Returns a reader for a nested table that is absent.
-    pub(super) fn empty_table(&self, key: &'a str) -> Self {
+    pub fn empty_table(&self, key: &'a str) -> Self {
         Self { reader: self.reader, path: self.path_to(key), values: None, base: None }
     }
 
     /// Returns a reader for each of the named tables under `key`.
-    pub(super) fn tables(&self, key: &'a str) -> Vec<Self> {
+    pub fn tables(&self, key: &'a str) -> Vec<Self> {
         let Some(outer) = self.table(key) else { return Vec::new() };
         outer.entries().filter_map(|(name, _)| outer.table(name)).collect()
     }
 
-    pub(super) fn report(&self, error: ConfigError) {
+    pub fn report(&self, error: ConfigError) {
         self.reader.report(error);
     }
 
     /// Returns the location of the value of `key`, which may be inherited.
-    pub(super) fn location(&self, key: &str) -> Location {
+    pub fn location(&self, key: &str) -> Location {
         self.owner(key).nested_location(&[key])
     }
 
     /// Returns the location of the value at `path`, which is relative to this table.
-    pub(super) fn nested_location(&self, path: &[&str]) -> Location {
+    pub fn nested_location(&self, path: &[&str]) -> Location {
         self.reader.location(&[&self.path, path].concat())
     }
 
     /// Returns the location of a nested key.
-    pub(super) fn nested_key_location(&self, path: &[&str]) -> Location {
+    pub fn nested_key_location(&self, path: &[&str]) -> Location {
         self.reader.key_location(&[&self.path, path].concat())
     }
 
-    pub(super) fn table_location(&self) -> Location {
+    pub fn table_location(&self) -> Location {
         self.reader.location(&self.path)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use config::Map;
-pub(crate) use corriere_macros::Table;
+pub use corriere_macros::Table;
 
 use crate::diagnostics::{ConfigErrors, Location};
 use crate::reader::{ConfigReader, TableReader};
@@ -33,7 +33,7 @@ use crate::schema::KeySchema;
 /// | `name = "templates"`, `shape = Named` | Registers a top-level table. See [`Shape`](crate::schema::Shape). |
 /// | `default` | Implements `Default` with the defaults of the keys. |
 /// | `finish` | Calls `fn finish(self, &TableReader) -> Option<Self>`, for rules that involve several keys. |
-pub(crate) trait Table: Sized {
+pub trait Table: Sized {
     const KEYS: &'static [KeySchema];
 
     /// Reads the table and reports its errors. Returns `None` if the table cannot be used.
@@ -45,7 +45,8 @@ pub(crate) trait Table: Sized {
 }
 
 /// Returns a table in which every key has its default.
-pub(crate) fn defaults<T: Table>() -> T {
+#[must_use]
+pub fn defaults<T: Table>() -> T {
     let (tree, environment) = (Map::new(), HashMap::new());
     let reader = ConfigReader::new(&tree, &[], &environment, Vec::new(), ConfigErrors::default());
     T::read(&reader.root()).expect("the table has no required key")
@@ -53,14 +54,14 @@ pub(crate) fn defaults<T: Table>() -> T {
 
 impl<'a> TableReader<'a> {
     /// Reads the named tables under `key`, leaving out those that cannot be used.
-    pub(crate) fn named<T: Table>(&self, key: &'a str) -> Named<T> {
+    pub fn named<T: Table>(&self, key: &'a str) -> Named<T> {
         self.tables(key).iter().filter_map(|table| Some((table.name(), T::read(table)?))).collect()
     }
 }
 
 /// An ordered collection of tables with user-defined names.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Named<T>(pub(crate) Vec<(String, T)>);
+pub struct Named<T>(pub Vec<(String, T)>);
 
 impl<T> Default for Named<T> {
     fn default() -> Self {
@@ -108,7 +109,7 @@ impl<T> FromIterator<(String, T)> for Named<T> {
 pub struct ExplicitKeys(Named<Location>);
 
 impl ExplicitKeys {
-    pub(crate) fn of(table: &TableReader<'_>) -> Self {
+    pub fn of(table: &TableReader<'_>) -> Self {
         Self(table.entries().map(|(key, _)| (key.clone(), table.location(key))).collect())
     }
 

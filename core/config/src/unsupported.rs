@@ -1,22 +1,10 @@
 //! Settings of Spring and ActiveMQ that Corriere does not need, and what to use instead.
 
+use crate::external;
+
 /// Returns the advice for the unknown key at `path`, if it is the name of such a setting.
 pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
     Some(match path {
-        ["broker", "persistent"] => "set `broker.data_directory` to store messages",
-        ["broker", "store", key] => match *key {
-            "directory" => "use `broker.data_directory`",
-            "sync_on_write" => "use `broker.sync_on_write`",
-            "use_nio" => "remove it, because the store always uses positional I/O",
-            "persistent_index" => "remove it, because the index is always written at checkpoints",
-            "max_checkpoint_message_add_size" => {
-                "remove it, because transactions of any size are written incrementally"
-            }
-            "index_bin_size" | "index_key_size" | "index_page_size" => {
-                "remove it, because the index has a fixed layout"
-            }
-            _ => return None,
-        },
         ["listeners" | "listener_containers", _, key] => match *key {
             "transacted" | "session_transacted" => "use `ack = \"transacted\"`",
             "poll" => "use `prefetch = 0`",
@@ -30,7 +18,7 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
         ["templates", _, "qos_enabled" | "explicit_qos_enabled"] => {
             "remove it, because `delivery_mode`, `priority` and `time_to_live` always apply"
         }
-        _ => return None,
+        _ => return external::tables().find_map(|table| (table.advice)(path)),
     })
 }
 
@@ -43,8 +31,6 @@ mod tests {
         for (key, advice) in [
             ("listeners.on_order.transacted", "use `ack = \"transacted\"`"),
             ("listener_containers.default.poll", "use `prefetch = 0`"),
-            ("broker.store.sync_on_write", "use `broker.sync_on_write`"),
-            ("broker.store.use_nio", "remove it, because"),
         ] {
             let variable = format!("CORRIERE__{}", key.replace('.', "__").to_uppercase());
             for document in [

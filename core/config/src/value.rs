@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use config::{Value, ValueKind};
 
-pub(crate) fn string(value: &Value) -> Option<String> {
+pub fn string(value: &Value) -> Option<String> {
     match &value.kind {
         ValueKind::String(text) => Some(text.clone()),
         _ => None,
@@ -64,7 +64,7 @@ pub(crate) fn duration_or_milliseconds(value: &Value) -> Option<Duration> {
 }
 
 /// Parses a size such as `64MiB`, `1GB` or `32mb`, or a number of bytes.
-pub(crate) fn size(value: &Value) -> Option<u64> {
+pub fn size(value: &Value) -> Option<u64> {
     match &value.kind {
         ValueKind::String(text) => parse_size(text),
         _ => integer(value).and_then(|number| u64::try_from(number).ok()),

@@ -79,7 +79,8 @@ impl DataSource {
     }
 
     /// Opens a connection that belongs to no pool. Creates a missing SQLite file and its directory.
-    pub(crate) async fn connect(&self) -> Result<AnyConnection, SqlError> {
+    #[doc(hidden)]
+    pub async fn connect(&self) -> Result<AnyConnection, SqlError> {
         let connect = async {
             if self.dialect != Dialect::Sqlite {
                 return self.options.connect().await;
@@ -128,7 +129,8 @@ impl DataSource {
 
     /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
     /// a database server.
-    pub(crate) fn sqlite_files(&self) -> Vec<PathBuf> {
+    #[doc(hidden)]
+    pub fn sqlite_files(&self) -> Vec<PathBuf> {
         if self.dialect != Dialect::Sqlite {
             return Vec::new();
         }
@@ -162,7 +164,8 @@ impl DataSource {
 
     /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this
     /// database.
-    pub(crate) fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
+    #[doc(hidden)]
+    pub fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
         move |source| SqlError::Database { operation, database: self.to_string(), source }
     }
 }

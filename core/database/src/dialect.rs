@@ -9,7 +9,7 @@ use crate::error::SqlError;
 
 /// A supported database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
+// Exhaustive, so that the compiler finds each statement in the outbox and the SQL store that a new database needs.
 pub enum Dialect {
     /// PostgreSQL, selected by a `postgres://` URL.
     Postgres,
@@ -46,7 +46,8 @@ impl Dialect {
     /// | `{blob}` | The type of a binary column |
     /// | `{key}` | The type of a case-sensitive, indexable string of up to 255 bytes |
     /// | `{serial}` | The type of an increasing primary key whose values are not reused |
-    pub(crate) fn sql(self, statement: &str) -> SqlStr {
+    #[doc(hidden)]
+    pub fn sql(self, statement: &str) -> SqlStr {
         let replacements = match self {
             Self::Postgres => [
                 "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
@@ -84,6 +85,6 @@ impl Dialect {
 }
 
 /// Converts a time to the value of a `BIGINT` column.
-pub(crate) fn column(time: Timestamp) -> i64 {
+pub fn column(time: Timestamp) -> i64 {
     i64::try_from(time.0).unwrap_or(i64::MAX)
 }

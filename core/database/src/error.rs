@@ -1,5 +1,6 @@
 //! The error type of this crate.
 
+use corriere_core::cargo_feature;
 use thiserror::Error;
 
 /// An error from opening or using a database. The text never contains the password.
@@ -10,7 +11,7 @@ pub enum SqlError {
     #[error("invalid database URL: {0}")]
     InvalidUrl(String),
     /// The driver for the database is not compiled in.
-    #[error("this database URL requires the Cargo feature `{0}` of `corriere`")]
+    #[error("this database URL {}", cargo_feature::required(.0))]
     FeatureDisabled(&'static str),
     /// The database is unreachable or rejected an operation.
     #[error("cannot {operation} database `{database}`: {source}")]

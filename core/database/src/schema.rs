@@ -7,21 +7,23 @@ use crate::dialect::Dialect;
 use crate::error::SqlError;
 
 /// The schema migrations of one component, such as the outbox.
-pub(crate) struct Schema {
-    pub(crate) component: &'static str,
+#[derive(Debug)]
+pub struct Schema {
+    /// The key of the component's row in `corriere_schema`.
+    pub component: &'static str,
     /// The statements of each version, in the syntax of [`Dialect::sql`]. They must be idempotent, because
     /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the
     /// duplicate-name error.
     ///
     /// A released version never changes. Append another one, also if only the encoding of a column changes.
     /// The first versions can be empty. Tables of such a version are refused, and the next version creates new ones.
-    pub(crate) versions: &'static [&'static [&'static str]],
+    pub versions: &'static [&'static [&'static str]],
 }
 
 impl Schema {
     /// Creates or upgrades the tables. Several processes can call this method concurrently. If the schema is
     /// current, no DDL privileges are required.
-    pub(crate) async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
+    pub async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
         let (dialect, supported) = (source.dialect(), self.versions.len());
         let mut connection = source.connect().await?;
         let found = match self.version(&mut connection, dialect).await {

@@ -1,9 +1,9 @@
-//! The reasons why the driver ends a connection.
+//! The reasons why a connection ends.
 
 use std::io;
 use std::time::Duration;
 
-/// The configuration key that limits a [`Budget`](super::Budget), for use in error messages.
+/// The configuration key that limits a user's memory budget, for use in error messages.
 pub const BUFFERED_BYTES_SETTING: &str = "broker.quotas.buffered_bytes";
 
 /// An error that ends a connection.
@@ -25,7 +25,7 @@ pub enum Error {
     /// The peer was silent for its [`IdleTimeout`](super::IdleTimeout).
     #[error("inactivity timeout: no data received for {0:?}")]
     Inactive(Duration),
-    /// The peer missed the [`TransferDeadline`](super::TransferDeadline) of a frame.
+    /// The peer missed the transfer deadline of a frame.
     #[error(
         "frame is arriving too slowly: received {received} bytes; expected at least {rate} bytes per second"
     )]

@@ -12,15 +12,17 @@ use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::Instant;
 
-use super::deadline::{Timer, alarm};
 use super::error::Error;
 use super::limits::{BUFFER_RETENTION, SMALL_FRAME_BYTES};
-use crate::stream::ReadHalf;
+use super::timer::{Timer, alarm};
 
 /// The least buffer space for a socket read.
 const MIN_READ_BYTES: usize = 1024;
 /// The size of the first read after an idle period, which uses the stack.
 const FIRST_READ_BYTES: usize = 8 * 1024;
+
+/// The read half of a byte stream.
+pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
 
 /// How long a peer may stay silent.
 #[derive(Clone, Copy, Debug)]
@@ -42,13 +44,18 @@ pub struct Reader {
     last_read: Instant,
     last_frame: Instant,
     /// Whether a frame has ended since the driver last checked.
-    pub(super) has_ended_frame: bool,
+    has_ended_frame: bool,
     timer: Timer,
 }
 
-pub(super) enum ReadEvent {
+/// The reason why [`Reader::poll_read`] has completed.
+#[derive(Debug)]
+pub enum ReadEvent {
+    /// This many bytes have been appended to the buffer.
     Bytes(usize),
+    /// The peer is idle, so the reader has freed its empty buffer.
     BufferFreed,
+    /// The caller's deadline has passed.
     DeadlineMissed,
 }
 
@@ -87,7 +94,7 @@ impl Reader {
     }
 
     /// Appends more input to the buffer, without any memory accounting. Use it in a client or during a handshake,
-    /// and [`Driver::next`](super::Driver::next) otherwise.
+    /// and the broker's connection driver otherwise.
     ///
     /// This method is cancel safe. Cancelling it does not restart the idle timeout.
     ///
@@ -105,18 +112,24 @@ impl Reader {
         let _ = tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await;
     }
 
-    pub(super) fn restart_idle_timeout(&mut self) {
+    /// Returns whether a frame has ended since the previous call.
+    pub fn take_ended_frame(&mut self) -> bool {
+        std::mem::take(&mut self.has_ended_frame)
+    }
+
+    /// Restarts the idle timeout, for a caller that has kept the peer waiting.
+    pub fn restart_idle_timeout(&mut self) {
         self.last_read = Instant::now();
         self.last_frame = self.last_read;
     }
 
     /// Drops the buffered input.
-    pub(super) fn free_buffer(&mut self) {
+    pub fn free_buffer(&mut self) {
         (self.buffer, self.read_bytes) = (BytesMut::new(), 0);
     }
 
     /// Reads at most `max_bytes`. Waiting input takes precedence over every timeout.
-    pub(super) fn poll_read(
+    pub fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         max_bytes: usize,

@@ -10,18 +10,18 @@ use std::{fmt, io, mem};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::budget::Budget;
-use super::deadline::{Timer, alarm};
+use super::budget::{OutputBudget, OutputMeter};
 use super::error::Error;
-use super::limits::{BUFFER_RETENTION, Limits, UNMETERED_BYTES, metered};
-use super::meter::Meter;
-use super::pool::Direction;
-use crate::stream::WriteHalf;
+use super::limits::{BUFFER_RETENTION, UNMETERED_BYTES, metered};
+use super::timer::{Timer, alarm};
 
 /// The capacity that a buffer keeps between batches. A tighter limit would reallocate for every full batch.
 const MAX_RETAINED_BYTES: usize = 256 * 1024;
 /// The smallest batch that shows that the peer accepts messages. Heartbeats and flow control frames are smaller.
 const MIN_PROGRESS_BYTES: usize = 256;
+
+/// The write half of a byte stream. Written bytes may stay buffered until the caller flushes them.
+pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// The write half of a connection.
 ///
@@ -35,17 +35,16 @@ pub struct Writer {
     has_failed: bool,
     heartbeat_interval: Option<Duration>,
     last_batch: Instant,
-    /// The number of socket writes so far, by which the driver detects progress.
-    pub(super) write_count: u64,
+    write_count: u64,
     /// Boxed and created on demand, because most connections never write a large message.
     memory: Option<Box<Memory>>,
-    budget: Option<(Budget, Duration)>,
+    budget: Option<(Box<dyn OutputBudget>, Duration)>,
     timer: Timer,
 }
 
 /// The memory of the large messages that are being written.
 struct Memory {
-    meter: Meter,
+    meter: Box<dyn OutputMeter>,
     stall_timeout: Duration,
     /// The size of the messages that the protocol has been allowed to encode since the last poll.
     claimed: usize,
@@ -94,15 +93,23 @@ impl Writer {
         self.heartbeat_interval = interval;
     }
 
-    /// Charges large messages to `budget` from now on.
-    pub fn charge_to(&mut self, budget: Budget, limits: &Limits) {
-        (self.budget, self.memory) = (Some((budget, limits.stall_timeout)), None);
+    /// Charges large messages to `budget` from now on. The writer fails if the peer reads nothing for `stall_timeout`
+    /// while other connections wait for that memory.
+    pub fn charge_to(&mut self, budget: impl OutputBudget + 'static, stall_timeout: Duration) {
+        self.budget = Some((Box::new(budget), stall_timeout));
+        self.memory = None;
     }
 
     /// Returns whether all earlier batches have been written successfully.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.batch.is_empty() && !self.has_failed
+    }
+
+    /// Returns the number of socket writes so far, by which the caller detects progress.
+    #[must_use]
+    pub fn write_count(&self) -> u64 {
+        self.write_count
     }
 
     /// Asks for the memory to encode a message of `bytes` bytes. Small messages always get it. After `false`,
@@ -115,10 +122,9 @@ impl Writer {
         }
         let Some((budget, stall_timeout)) = &self.budget else { return true };
         let memory = self.memory.get_or_insert_with(|| {
-            let (meter, stall_timeout) = (Meter::new(budget.clone(), Direction::Output), *stall_timeout);
             Box::new(Memory {
-                meter,
-                stall_timeout,
+                meter: budget.meter(),
+                stall_timeout: *stall_timeout,
                 claimed: 0,
                 wanted: 0,
                 held: 0,
@@ -128,7 +134,7 @@ impl Writer {
         let total = memory.claimed + bytes;
         // The next poll replaces this waker.
         let cx = Context::from_waker(Waker::noop());
-        if total > memory.meter.reserved() && memory.meter.poll_reserve(&cx, total, false).is_pending() {
+        if total > memory.meter.reserved() && memory.meter.poll_reserve(&cx, total).is_pending() {
             memory.wanted = bytes;
             return false;
         }
@@ -209,7 +215,8 @@ impl Writer {
         pending().await
     }
 
-    pub(super) fn poll_next(
+    /// Polls for the event that [`Writer::next`] waits for.
+    pub fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
         output: &mut Vec<u8>,
@@ -310,13 +317,12 @@ impl Memory {
         if self.meter.buffered() == 0 && bytes > 0 {
             self.last_progress = Instant::now();
         }
-        self.meter.set_buffered(bytes);
-        self.meter.shrink_to(0);
+        self.meter.settle(bytes);
         self.claimed = 0;
         if self.wanted == 0 {
             return Poll::Pending;
         }
-        ready!(self.meter.poll_reserve(cx, self.wanted, false));
+        ready!(self.meter.poll_reserve(cx, self.wanted));
         self.wanted = 0;
         Poll::Ready(())
     }

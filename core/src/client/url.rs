@@ -7,7 +7,7 @@ use crate::broker_url::{is_discovery, partition_options, replacement_for, split_
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
-use crate::provider::{Password, PasswordSource, ProviderScheme, TlsFiles};
+use crate::provider::{Password, PasswordSource, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
@@ -264,14 +264,11 @@ fn prefetch(value: &str) -> Result<u32, &'static str> {
 /// Rejects the schemes for which a list of the available providers would not help.
 fn check_scheme(address: &str) -> Result<(), UrlError> {
     let scheme = address.split(':').next().unwrap_or_default();
-    let has_discovery = || inventory::iter::<ProviderScheme>().any(|provider| provider.scheme == "discovery");
     let reason = if let Some(replacement) = replacement_for(scheme) {
         replacement
     } else if scheme.eq_ignore_ascii_case("peer") {
         "expected `peer://GROUP/NAME` as the `url` of `[connection_factories.NAME]`, because the application \
          runs the peer's broker"
-    } else if is_discovery(address) && !has_discovery() {
-        "discovery requires the `discovery` feature, which is not enabled in this build"
     } else {
         return Ok(());
     };

@@ -4,12 +4,12 @@
 //! while the message is paged out. The payload holds the other headers, the properties and the body.
 
 use bytes::Bytes;
-use corriere_core::message::{
-    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value,
-};
-use corriere_core::{Destination, DestinationKind, Message, MessageId, Timestamp};
 
 use super::fields::{DecodeError, FieldReader, TooLong, put_bytes, put_count, put_option, put_u32, put_u64};
+use crate::message::{
+    Body, BytesBody, DeliveryMode, Headers, MapBody, ObjectBody, Priority, StreamBody, Value,
+};
+use crate::{Destination, DestinationKind, Message, MessageId, Timestamp};
 
 /// The headers that can be read without decoding the payload.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The binary encoding of messages, shared by the journal, the spill file and the SQL store.
+//! The binary encoding of messages, shared by the journal, the spill file, the SQL store and the outbox.
 
 pub mod fields;
 pub mod message;

@@ -48,7 +48,7 @@ pub use mailbox::{
 pub use password_source::{Password, PasswordSource};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use rollback::RollbackReason;
-pub use scheme::{ProviderScheme, provider_for};
+pub use scheme::{ProviderScheme, missing_feature, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::destination::Destination;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::{Provider, ProviderError};
+use crate::cargo_feature;
 
 /// Associates a URL scheme such as `vm` with a provider. Register it with `inventory::submit!`.
 #[derive(Debug)]
@@ -34,10 +35,21 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
     let address = address.split('?').next().unwrap_or_default();
     Err(ProviderError::Unreachable {
         url: format!("{scheme}:{address}"),
-        reason: if known.is_empty() {
-            "no provider is linked into this program (enable the `embedded` feature for `vm:`)".to_owned()
-        } else {
-            format!("no provider for scheme `{scheme}:`; available: {}", known.join(", "))
+        reason: match missing_feature(scheme) {
+            Some(reason) => reason,
+            None if known.is_empty() => "no provider is linked into this program".to_owned(),
+            None => format!("no provider for scheme `{scheme}:`; available: {}", known.join(", ")),
         },
     })
+}
+
+/// Says which Cargo feature to enable, if `scheme` belongs to a provider of Corriere that the program was built without.
+#[doc(hidden)]
+#[must_use]
+pub fn missing_feature(scheme: &str) -> Option<String> {
+    let feature = cargo_feature::of_scheme(scheme)?;
+    if inventory::iter::<ProviderScheme>().any(|provider| provider.scheme == scheme) {
+        return None;
+    }
+    Some(format!("a `{scheme}:` URL {}", cargo_feature::required(feature)))
 }

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use corriere_core::provider::TlsFiles;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, RootCertStore};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::crypto;
 use super::pem::{self, TlsError};
-use crate::strangers::Counted;
-use crate::stream::Stream;
 
 /// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The PEM files in
 /// `files` are read on every call, so a renewed certificate takes effect on the next connection. Dropping the
@@ -21,11 +20,14 @@ use crate::stream::Stream;
 /// # Errors
 /// Fails if a PEM file is invalid or the handshake fails. With TLS 1.3, this function succeeds even if the
 /// broker rejects the client's certificate. The first read from the stream returns that error instead.
-pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
+pub async fn connect<S>(socket: S, host: &str, files: TlsFiles) -> io::Result<TlsStream<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let config = client_config(files).await?;
-    let result = TlsConnector::from(Arc::new(config)).connect(name, Counted::new(socket)).await;
-    result.map(Stream::from_tls).map_err(|error| {
+    let result = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
+    result.map_err(|error| {
         let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 "; set `tls.ca` to the CA that issued the broker's certificate"
@@ -45,7 +47,11 @@ pub async fn client_config(files: TlsFiles) -> io::Result<ClientConfig> {
     tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)
 }
 
-pub(crate) fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
+/// Builds the same configuration as [`client_config`], but blocks while it reads.
+///
+/// # Errors
+/// Fails if a PEM file is missing or invalid.
+pub fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
     let roots = files.ca.as_deref().map_or_else(|| Ok(system_roots()), pem::roots)?;
     let builder = ClientConfig::builder_with_provider(crypto::provider())
         .with_safe_default_protocol_versions()?

@@ -10,7 +10,7 @@ use rustls::crypto::CryptoProvider;
     deprecated,
     reason = "`ring` lacks post-quantum key exchange, but it is much cheaper to build than AWS-LC"
 )]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     CryptoProvider::get_default()
         .cloned()
         .unwrap_or_else(|| Arc::new(rustls::crypto::ring::default_provider()))

@@ -25,11 +25,11 @@ pub enum TlsError {
     Identity(#[from] rustls::Error),
 }
 
-pub(super) fn file_error(path: &Path, reason: impl Display) -> TlsError {
+pub fn file_error(path: &Path, reason: impl Display) -> TlsError {
     TlsError::File { path: path.to_owned(), reason: reason.to_string() }
 }
 
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         Err(pem::Error::Io(error)) => Err(file_error(path, error)),
@@ -37,7 +37,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
         pem::Error::Io(error) => file_error(path, error),
         // Parse errors can quote the file.
@@ -45,7 +45,7 @@ pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsErro
     })
 }
 
-pub(super) fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
+pub fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
         roots.add(certificate).map_err(|error| file_error(path, error))?;

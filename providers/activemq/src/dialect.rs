@@ -8,7 +8,7 @@ use crate::extensions;
 /// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`], or
 /// one peculiarity of ActiveMQ's clients.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Dialect {
+pub struct Dialect {
     is_corriere: bool,
     is_cpp: bool,
     reports_first_rollback: bool,
@@ -16,7 +16,7 @@ pub(crate) struct Dialect {
 
 impl Dialect {
     /// Returns the dialect that the peer's wire format properties advertise.
-    pub(crate) fn of(properties: &PrimitiveMap) -> Self {
+    pub fn of(properties: &PrimitiveMap) -> Self {
         Self {
             is_corriere: extensions::is_supported_by(properties),
             is_cpp: properties.get("PlatformDetails") == Some(&Primitive::from("C++")),
@@ -25,30 +25,30 @@ impl Dialect {
     }
 
     /// Returns whether the client encodes strings and chars as C++ holds them, and not as Java does.
-    pub(crate) fn has_cpp_values(self) -> bool {
+    pub fn has_cpp_values(self) -> bool {
         self.is_cpp
     }
 
     /// Returns whether the client sends `CommitOnePhase` for a prepared XA branch too.
-    pub(crate) fn omits_commit_phase(self) -> bool {
+    pub fn omits_commit_phase(self) -> bool {
         self.is_cpp
     }
 
     /// Returns whether a closing client deletes its temporary destinations without reporting that it has closed their
     /// consumers. The client itself refuses to delete a destination that is in use.
-    pub(crate) fn deletes_temporaries_first(self) -> bool {
+    pub fn deletes_temporaries_first(self) -> bool {
         self.is_cpp
     }
 
     /// Returns whether the client sends an ack of type `REDELIVERED` for every rollback, as ActiveMQ's Java client does
     /// since 5.17.3. Other clients omit it while the message's redelivery counter is zero.
-    pub(crate) fn reports_first_rollback(self) -> bool {
+    pub fn reports_first_rollback(self) -> bool {
         self.reports_first_rollback
     }
 
     /// Returns whether the client releases failed messages to the broker, which starts a new epoch. Otherwise
     /// the client redelivers them locally.
-    pub(crate) fn has_broker_redelivery(self) -> bool {
+    pub fn has_broker_redelivery(self) -> bool {
         self.is_corriere
     }
 
@@ -59,56 +59,56 @@ impl Dialect {
 
     /// Returns whether `ConsumerInfo` carries Corriere's consumer settings, and whether the client changes
     /// its prefetch by repeating that command instead of sending `ConsumerControl`.
-    pub(crate) fn has_consumer_extensions(self) -> bool {
+    pub fn has_consumer_extensions(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether `MessagePull` grants credit or requests a drain. A browser then pulls its messages and
     /// does not acknowledge them.
-    pub(crate) fn has_explicit_credit(self) -> bool {
+    pub fn has_explicit_credit(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether the client reports the messages that reach the application. Otherwise the acceptor has
     /// to estimate them.
-    pub(crate) fn reports_deliveries(self) -> bool {
+    pub fn reports_deliveries(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether an ack always applies to its whole range, and is never replayed after a reconnect.
-    pub(crate) fn has_exact_acks(self) -> bool {
+    pub fn has_exact_acks(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether the client can still acknowledge the messages of a closed consumer.
-    pub(crate) fn acknowledges_after_close(self) -> bool {
+    pub fn acknowledges_after_close(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether `ConsumerControl` with `stop` reports a slow consumer.
-    pub(crate) fn has_slow_consumer_notices(self) -> bool {
+    pub fn has_slow_consumer_notices(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether the reserved client id denotes shared subscriptions.
-    pub(crate) fn has_shared_subscriptions(self) -> bool {
+    pub fn has_shared_subscriptions(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether `BrokerInfo` with `network_connection` is only a request for the durable
     /// subscriptions. The response then omits the requester's own client id.
-    pub(crate) fn has_subscription_queries(self) -> bool {
+    pub fn has_subscription_queries(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether a transacted send can be `droppable`: the broker rejects it instead of blocking it,
     /// and fails the commit.
-    pub(crate) fn has_droppable_sends(self) -> bool {
+    pub fn has_droppable_sends(self) -> bool {
         self.is_corriere
     }
 
     /// Returns whether the client limits the asynchronous sends of each producer by itself.
-    pub(crate) fn limits_async_sends(self) -> bool {
+    pub fn limits_async_sends(self) -> bool {
         self.is_corriere
     }
 
@@ -124,7 +124,7 @@ impl Dialect {
 
     /// Returns whether a message carries its original AMQP encoding. Other clients would show it as a
     /// property of a type that JMS does not allow.
-    pub(crate) fn keeps_amqp_sections(self) -> bool {
+    pub fn keeps_amqp_sections(self) -> bool {
         self.is_corriere
     }
 }

@@ -13,7 +13,7 @@ const UNKNOWN: &str = "No durable subscription exists for";
 const NEAREST: &str = "; did you mean `";
 
 /// Returns the exception class and message for a durable subscription error, or `None` for other errors.
-pub(crate) fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
+pub fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
     match error {
         ProviderError::SubscriptionInUse { name, client_id, holder } => Some((
             JavaException::Jms,

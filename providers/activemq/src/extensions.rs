@@ -43,7 +43,8 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, JournalTrace, Throwa
 pub const PEER_PROPERTY: &str = "CorriereRedelivery";
 
 /// The start of the exception message for a transaction that was rolled back because a send did not fit.
-pub(crate) const FULL_PREFIX: &str = "resources exhausted: ";
+#[doc(hidden)]
+pub const FULL_PREFIX: &str = "resources exhausted: ";
 
 /// The maximum length of an exception message in bytes. The value is chosen so that the encoded text always
 /// fits within OpenWire's 65,535-byte string limit.
@@ -170,7 +171,8 @@ fn format_throwable(throwable: &Throwable) -> String {
 }
 
 /// Truncates `text` to [`MAX_TEXT_BYTES`] at a character boundary.
-pub(crate) fn truncate(text: &str) -> &str {
+#[doc(hidden)]
+pub fn truncate(text: &str) -> &str {
     let end = text.floor_char_boundary(MAX_TEXT_BYTES);
     text.get(..end).unwrap_or_default()
 }

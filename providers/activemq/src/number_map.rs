@@ -8,7 +8,7 @@ use corriere_core::collections::reduced_capacity;
 /// An ordered map in a ring buffer. Appending an entry, removing the oldest one and finding one among consecutive
 /// numbers take constant time. Only an insertion between two entries takes linear time.
 #[derive(Debug)]
-pub(crate) struct NumberMap<V> {
+pub struct NumberMap<V> {
     /// The entries, sorted by number. A removed entry leaves a hole. The first and last slots are never holes, and
     /// at most half of the slots are.
     slots: VecDeque<(u64, Option<V>)>,
@@ -22,22 +22,22 @@ impl<V> Default for NumberMap<V> {
 }
 
 impl<V> NumberMap<V> {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    pub(crate) fn get(&self, number: u64) -> Option<&V> {
+    pub fn get(&self, number: u64) -> Option<&V> {
         let index = self.position(number).ok()?;
         self.slots[index].1.as_ref()
     }
 
-    pub(crate) fn get_mut(&mut self, number: u64) -> Option<&mut V> {
+    pub fn get_mut(&mut self, number: u64) -> Option<&mut V> {
         let index = self.position(number).ok()?;
         self.slots[index].1.as_mut()
     }
 
     /// Adds an entry, or replaces the one with the same number.
-    pub(crate) fn insert(&mut self, number: u64, value: V) {
+    pub fn insert(&mut self, number: u64, value: V) {
         if self.slots.back().is_none_or(|(last, _)| *last < number) {
             self.slots.push_back((number, Some(value)));
             return;
@@ -61,7 +61,7 @@ impl<V> NumberMap<V> {
         self.holes = 0;
     }
 
-    pub(crate) fn remove(&mut self, number: u64) {
+    pub fn remove(&mut self, number: u64) {
         let Ok(index) = self.position(number) else { return };
         let slot = &mut self.slots[index].1;
         if slot.is_some() {
@@ -73,7 +73,7 @@ impl<V> NumberMap<V> {
 
     /// Calls `is_removed` for each entry in `numbers`, in ascending order, and removes those for which it returns
     /// `true`.
-    pub(crate) fn remove_where(
+    pub fn remove_where(
         &mut self,
         numbers: RangeInclusive<u64>,
         mut is_removed: impl FnMut(u64, &mut V) -> bool,
@@ -88,15 +88,15 @@ impl<V> NumberMap<V> {
         self.close_holes();
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &V)> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &V)> {
         self.slots.iter().filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
     }
 
-    pub(crate) fn range(&self, numbers: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &V)> {
+    pub fn range(&self, numbers: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &V)> {
         self.slots.range(self.indexes(numbers)).filter_map(|(number, slot)| Some((*number, slot.as_ref()?)))
     }
 
-    pub(crate) fn range_mut(&mut self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &mut V)> {
+    pub fn range_mut(&mut self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &mut V)> {
         let indexes = self.indexes(numbers);
         self.slots.range_mut(indexes).filter_map(|(number, slot)| Some((*number, slot.as_mut()?)))
     }

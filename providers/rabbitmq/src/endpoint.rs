@@ -74,7 +74,7 @@ impl Endpoint {
         // The default connector of `lapin` would trust the system's CAs in addition to `tls.ca`.
         let tls = match uri.scheme {
             AMQPScheme::AMQPS => {
-                Some(RustlsConnector::from(corriere_net::tls::client_config(options.tls.clone()).await?))
+                Some(RustlsConnector::from(corriere_tls::client_config(options.tls.clone()).await?))
             }
             AMQPScheme::AMQP => None,
         };

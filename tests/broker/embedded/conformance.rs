@@ -8,8 +8,8 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, Timestamp};
 use corriere_journal::{JournalOptions, JournalStore};
+use corriere_simulation::SimFileSystem;
 use corriere_store::StoreOperation::*;
-use corriere_store::fs::SimFileSystem;
 use corriere_store::*;
 
 type Factory<'a> = &'a dyn Fn() -> Box<dyn MessageStore>;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 
 use crate::support::{counting_journal, orders, with_timeout};
 

@@ -9,8 +9,8 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
 use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::SimFileSystem;
-use corriere_store::{FakeStore, MessageStore, StoreError, StoreEvent};
+use corriere_simulation::{FakeStore, SimFileSystem};
+use corriere_store::{MessageStore, StoreError, StoreEvent};
 
 use crate::support::*;
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, StartError};
 use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
 use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};
-use corriere_store::{FakeStore, MemoryStore, MessageStore};
+use corriere_simulation::FakeStore;
+use corriere_store::{MemoryStore, MessageStore};
 
 use crate::support::*;
 

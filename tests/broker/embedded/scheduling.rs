@@ -11,8 +11,7 @@ use corriere_core::{
     SendOptions, Session,
 };
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::FakeStore;
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::{FakeStore, SimFileSystem};
 
 use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 

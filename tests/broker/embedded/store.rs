@@ -13,9 +13,8 @@ use corriere_core::{
     Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
     Timestamp, TransactionId,
 };
-use corriere_store::{
-    Attempt, AttemptSlot, Completion, FakeStore, MessageStore, StoreError, StoreEvent, StoredId,
-};
+use corriere_simulation::FakeStore;
+use corriere_store::{Attempt, AttemptSlot, Completion, MessageStore, StoreError, StoreEvent, StoredId};
 
 use crate::support::*;
 

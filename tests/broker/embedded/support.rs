@@ -15,8 +15,8 @@ use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
 };
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::SimFileSystem;
-use corriere_store::{FakeStore, MemoryStore};
+use corriere_simulation::{FakeStore, SimFileSystem};
+use corriere_store::MemoryStore;
 use tokio::sync::Notify;
 
 pub(crate) const DONE: Result<Confirmation, ProviderError> = Ok(Confirmation::Done);

@@ -144,7 +144,7 @@ fn expired_message_is_paged_in_before_dead_lettering() {
 /// because other tests share the process.
 ///
 /// For an accurate measurement, run
-/// `CORRIERE_BACKLOG=1000000 cargo test --workspace --test machine with_a_large_backlog -- --nocapture`.
+/// `CORRIERE_BACKLOG=1000000 cargo test --workspace --all-features --test machine with_a_large_backlog -- --nocapture`.
 #[test]
 fn memory_usage_stays_within_the_limit_with_a_large_backlog() {
     let resident = || -> u64 {

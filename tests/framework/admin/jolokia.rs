@@ -1,5 +1,6 @@
 //! Tests the read-only Jolokia endpoint.
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::admin_client::AdminClient;
 use serde_json::{Value, json};
 

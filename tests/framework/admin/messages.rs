@@ -1,5 +1,6 @@
 //! Tests sending, receiving, browsing and removing messages through the admin API.
 
+use corriere::broker::BrokerAccess;
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Release};
 use corriere_tests::admin_client::page_texts;

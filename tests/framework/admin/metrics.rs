@@ -2,6 +2,7 @@
 
 use std::net::TcpStream;
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{queue, wait_until};

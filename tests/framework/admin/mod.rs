@@ -17,6 +17,7 @@ use std::net::TcpStream;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_core::{AcknowledgeMode, Session};
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::broker_helpers::vm_connection;

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Message, SendOptions, Session};
 use corriere_net::security::{User, Users};

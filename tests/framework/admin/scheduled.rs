@@ -1,5 +1,6 @@
 //! Tests for listing, cancelling and backing up scheduled messages.
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::admin_client::page_texts;
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::client_helpers::queue;

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
+use corriere::broker::BrokerAccess;
 use corriere_core::Destination;
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::broker_helpers::wait_for_stats;

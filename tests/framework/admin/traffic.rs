@@ -1,5 +1,6 @@
 //! Tests the lists that show who sends and receives messages, and what topics retain.
 
+use corriere::broker::BrokerAccess;
 use corriere_core::{AcknowledgeMode, ConnectionFactory};
 use corriere_tests::client_helpers::{queue, send_text, wait_until};
 use serde_json::json;

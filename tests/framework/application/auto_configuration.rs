@@ -34,7 +34,7 @@ async fn application_starts_no_embedded_broker_if_only_a_remote_url_is_configure
         [unconfigured().url(url), with_variable("CORRIERE__CONNECTION_FACTORIES__DEFAULT__URL", url)]
     {
         let client = client.start().await.unwrap();
-        assert!(matches!(client.broker(), Err(Error::NoBroker)));
+        assert!(client.broker().unwrap_err().to_string().contains("has no embedded broker"));
         client.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
     }
     assert_eq!(pending(&server), 2);

@@ -12,7 +12,7 @@ use corriere::templates::ReceiveTimeout;
 use corriere_container::config::{Configuration, Preset};
 use corriere_tests::log_capture::LogCapture;
 
-use crate::first_lines;
+use crate::{BrokerTable, first_lines};
 
 const FILE: &str = r#"
     [broker]
@@ -66,7 +66,7 @@ fn message_store_can_be_configured_through_environment_variables() {
         ("CORRIERE__BROKER__STORE__MAX_FILE_LENGTH", "1MiB"),
         ("CORRIERE__BROKER__STORE__CLEANUP_INTERVAL", "5000"),
     ]);
-    let broker = configuration.broker.unwrap();
+    let broker = configuration.broker().unwrap();
     let data_directory = broker.data_directory.unwrap();
     assert_eq!(data_directory.value, Path::new("/var/lib/shop"));
     let variable = "CORRIERE__BROKER__DATA_DIRECTORY".to_owned();
@@ -79,7 +79,7 @@ fn message_store_can_be_configured_through_environment_variables() {
 #[test]
 fn list_value_can_be_written_as_an_array_or_separated_by_commas() {
     let addresses = |value: &str| {
-        let broker = read(&[("CORRIERE__BROKER__LISTEN", value)]).broker.unwrap();
+        let broker = read(&[("CORRIERE__BROKER__LISTEN", value)]).broker().unwrap();
         broker.listen.unwrap().value
     };
     assert_eq!(addresses(r#"["tcp://127.0.0.1:0"]"#), ["tcp://127.0.0.1:0"]);
@@ -107,7 +107,7 @@ fn malformed_list_is_rejected() {
 
 #[test]
 fn broker_preset_can_be_selected_through_an_environment_variable() {
-    let broker = read(&[("CORRIERE__BROKER__PRESET", "activemq")]).broker.unwrap();
+    let broker = read(&[("CORRIERE__BROKER__PRESET", "activemq")]).broker().unwrap();
     assert_eq!(broker.preset, Some(Preset::ActiveMq));
 }
 
@@ -134,7 +134,7 @@ fn numbers_and_booleans_are_parsed_from_strings() {
         ("CORRIERE__BROKER__REDELIVERY__MAXIMUM_REDELIVERIES", "3"),
     ]);
     assert_eq!(receive_timeout(&configuration, "order_template"), ReceiveTimeout::NoWait);
-    let broker = configuration.broker.unwrap();
+    let broker = configuration.broker().unwrap();
     assert_eq!(broker.memory_limit, 1 << 20);
     assert!(broker.dead_letter_non_persistent);
     assert_eq!(broker.redelivery.maximum_redeliveries, Some(3));
@@ -256,7 +256,7 @@ fn error_for_an_unknown_env_var_suggests_a_similar_name() {
 fn environment_variable_is_ignored_unless_two_underscores_follow_the_prefix() {
     let configuration =
         read(&[("CORRIERE_BROKER_NAME", "other"), ("CORRIERE_PORT_61616_TCP", "tcp://10.0.0.1:61616")]);
-    assert_eq!(configuration.broker.unwrap().name, "local");
+    assert_eq!(configuration.broker().unwrap().name, "local");
 }
 
 #[test]
@@ -274,11 +274,11 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
         document.with_environment([(variable, "7")])
     };
     let read = document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH").read(&[]).unwrap();
-    assert_eq!(read.broker.unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
+    assert_eq!(read.broker().unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
     let inner =
         document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__REDELIVERY__MAXIMUM_REDELIVERIES").read(&[]);
     assert_eq!(
-        inner.unwrap().broker.unwrap().policies.get("fast_orders").unwrap().redelivery.maximum_redeliveries,
+        inner.unwrap().broker().unwrap().policies.get("fast_orders").unwrap().redelivery.maximum_redeliveries,
         Some(Some(7))
     );
     for (variable, expected) in [
@@ -301,5 +301,5 @@ fn environment_variables_can_define_a_destination_policy() {
         ("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH", "7"),
     ];
     let read = Document::new().with_environment(variables).read(&[]).unwrap();
-    assert_eq!(read.broker.unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
+    assert_eq!(read.broker().unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
 }

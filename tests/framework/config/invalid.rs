@@ -2,12 +2,12 @@
 
 use corriere::config::{ConfigError, Document};
 
-use crate::read;
+use crate::{BrokerTable, read};
 
 #[test]
 fn broker_name_may_contain_dots_hyphens_and_underscores() {
     for name in ["a", "-", ".a", "shop.eu-1_b"] {
-        assert_eq!(read(&format!("[broker]\nname = \"{name}\"")).unwrap().broker.unwrap().name, name);
+        assert_eq!(read(&format!("[broker]\nname = \"{name}\"")).unwrap().broker().unwrap().name, name);
     }
 }
 
@@ -50,7 +50,7 @@ fn error_for_invalid_utf8_includes_the_position_in_the_config_file() {
 #[test]
 fn byte_order_mark_is_ignored() {
     let read = Document::from_text("config.toml", "\u{feff}[broker]\nname = \"a\"").unwrap().read(&[]);
-    assert_eq!(read.unwrap().broker.unwrap().name, "a");
+    assert_eq!(read.unwrap().broker().unwrap().name, "a");
 }
 
 #[test]

@@ -14,7 +14,18 @@ mod snapshot_cases;
 mod valid;
 
 use corriere::config::{ConfigError, Document};
+use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_container::config::Configuration;
+
+trait BrokerTable {
+    fn broker(&self) -> Option<EmbeddedBrokerConfig>;
+}
+
+impl BrokerTable for Configuration {
+    fn broker(&self) -> Option<EmbeddedBrokerConfig> {
+        EmbeddedBrokerConfig::of(self)
+    }
+}
 
 /// Parses `text` as the configuration of an application whose only listener is `on_order`. No environment
 /// overrides are applied.

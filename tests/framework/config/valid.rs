@@ -7,10 +7,11 @@ use corriere::config::Origin;
 use corriere::core::{DeliveryMode, Destination, Priority, RedeliveryOverrides, RedeliveryPolicy};
 use corriere::listener::{AckMode, Concurrency};
 use corriere::templates::ReceiveTimeout;
-use corriere_container::config::{DeadLetterConfig, Preset};
+use corriere_broker_host::config::DeadLetterConfig;
+use corriere_container::config::Preset;
 use corriere_core::DestinationPattern;
 
-use crate::read;
+use crate::{BrokerTable, read};
 
 #[test]
 fn every_supported_table_and_key_is_parsed() {
@@ -103,7 +104,7 @@ fn every_supported_table_and_key_is_parsed() {
     )
     .unwrap();
 
-    let broker = configuration.broker.unwrap();
+    let broker = configuration.broker().unwrap();
     assert_eq!(broker.name, "shop");
     assert_eq!(broker.listen.unwrap().value, ["tcp://127.0.0.1:61616", "tcp://127.0.0.1:0"]);
     assert_eq!(broker.preset, Some(Preset::ActiveMq));
@@ -187,13 +188,13 @@ fn every_supported_table_and_key_is_parsed() {
 fn small_store_limit_shortens_the_default_segments() {
     for (limit, segment_bytes) in [("64MiB", 2 << 20), ("50GiB", 32 << 20)] {
         let configuration = read(&format!("[broker.store]\nstore_limit = '{limit}'")).unwrap();
-        assert_eq!(configuration.broker.unwrap().store.max_file_length, segment_bytes);
+        assert_eq!(configuration.broker().unwrap().store.max_file_length, segment_bytes);
     }
 }
 
 #[test]
 fn message_store_settings_are_parsed() {
-    let broker = |text: &str| read(text).unwrap().broker.unwrap();
+    let broker = |text: &str| read(text).unwrap().broker().unwrap();
     assert_eq!(broker("[broker]").data_directory, None);
 
     let broker = broker(
@@ -257,14 +258,14 @@ fn options_of_the_legacy_activemq_message_store_are_accepted_or_explained() {
 #[test]
 fn empty_configuration_is_valid() {
     let configuration = read("").unwrap();
-    assert!(configuration.broker.is_none());
+    assert!(configuration.broker().is_none());
     assert!(configuration.destinations.table().is_none());
     assert_eq!(configuration.templates.names().count(), 0);
 }
 
 #[test]
 fn empty_broker_table_uses_defaults() {
-    let broker = read("[broker]").unwrap().broker.unwrap();
+    let broker = read("[broker]").unwrap().broker().unwrap();
     assert_eq!(broker.name, "local");
     assert_eq!(broker.redelivery, RedeliveryPolicy::default());
 }

@@ -2,8 +2,7 @@
 
 use std::fmt::Write;
 
-use super::key::size;
-use super::{KeySchema, Kind, table, table_names};
+use corriere_config::schema::{KeySchema, Kind, size, table, table_names};
 
 const BEGIN: &str = "<!-- keys: ";
 const END: &str = "<!-- end of keys -->";

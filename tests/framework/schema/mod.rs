@@ -1,15 +1,16 @@
 //! Tests that the schema agrees with the parser, the documentation and the JSON Schema.
 
+mod markdown;
 mod samples;
 mod validator;
 
 use std::fs;
 use std::path::Path;
 
+use corriere_config::schema::{json_schema, table_names};
 use serde_json::Value;
 
-use super::markdown::{render, tables};
-use super::*;
+use self::markdown::{render, tables};
 
 #[test]
 fn every_config_table_appears_exactly_once_in_the_schema() {
@@ -33,7 +34,7 @@ fn every_config_table_appears_exactly_once_in_the_schema() {
 
 /// Asserts that a generated file in `docs` is up to date, or rewrites it if `CONFIG_DOCS=overwrite` is set.
 fn check_generated(name: &str, expected: impl FnOnce(&str) -> String) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
     let current = fs::read_to_string(&path).unwrap_or_default();
     let expected = expected(&current);
     if std::env::var_os("CONFIG_DOCS").is_some_and(|mode| mode == "overwrite") {
@@ -42,8 +43,8 @@ fn check_generated(name: &str, expected: impl FnOnce(&str) -> String) {
     }
     assert!(
         current == expected,
-        "docs/{name} is out of date; regenerate it with `CONFIG_DOCS=overwrite cargo test -p \
-         corriere-config schema`"
+        "docs/{name} is out of date; regenerate it with `CONFIG_DOCS=overwrite cargo test --test \
+         framework schema::`"
     );
 }
 

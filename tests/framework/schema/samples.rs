@@ -1,8 +1,8 @@
 //! Sample values used to check that the parser and the JSON Schema accept the same input.
 
 use super::validator::is_accepted;
-use crate::Document;
-use crate::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
+use corriere_config::Document;
+use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
 
 /// Sample values for one type of key. The values in `invalid_for_parser` pass the JSON Schema but are
 /// rejected by the parser.

@@ -4,7 +4,7 @@ use config::{FileFormat, Format};
 use regex_lite::Regex;
 use serde_json::Value;
 
-use crate::schema::json_schema;
+use corriere_config::schema::json_schema;
 
 /// Returns whether a TOML configuration is valid according to the JSON Schema.
 pub(super) fn is_accepted(toml: &str) -> bool {
@@ -61,7 +61,7 @@ fn is_of_type(value: &Value, name: &Value) -> bool {
 
 #[test]
 fn json_schema_accepts_all_example_configurations() {
-    let examples = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
+    let examples = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let mut found = 0;
     for example in std::fs::read_dir(examples).expect("examples directory exists") {
         let path = example.expect("readable directory entry").path().join("config.toml");

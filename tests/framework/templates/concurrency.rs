@@ -6,7 +6,8 @@ use std::sync::Arc;
 use corriere_broker::Broker;
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Error};
-use corriere_store::{FakeStore, MemoryStore};
+use corriere_simulation::FakeStore;
+use corriere_store::MemoryStore;
 use corriere_templates::{JmsTemplate, TemplateError};
 
 use crate::templates::support::{Fixture, broker_config, or_timeout, wait_until};

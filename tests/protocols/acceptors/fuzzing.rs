@@ -38,7 +38,7 @@ fn span(random: &mut Random, length: usize, max_span: usize) -> std::ops::Range<
 fn decoders_do_not_panic_on_mutated_input() {
     run("ajax", corriere_http::fuzz_ajax);
     run("mqtt", corriere_mqtt::fuzz);
-    run("openwire", corriere_openwire::fuzz);
+    run("openwire", corriere_activemq::fuzz);
     run("discovery", corriere_discovery::fuzz);
     run("udp", corriere_openwire::acceptor::fuzz_udp);
     run("stomp", corriere_stomp::fuzz);

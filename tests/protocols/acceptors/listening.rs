@@ -1,6 +1,7 @@
 //! Tests the features that all acceptors share: `broker.listen`, protocol detection, TLS, users and metrics.
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere_core::ConnectionFactory;
 use corriere_core::provider::TlsFiles;
@@ -75,8 +76,7 @@ async fn invalid_listen_url_fails_startup() {
         let error = start("invalid", &format!("listen = ['{url}']")).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
-    let mut protocols = Protocols::default();
-    protocols.add_disabled("stomp", &["stomp"]);
+    let protocols = Protocols::default();
     assert!(
         protocols.validate("stomp+ssl://h:1", &Network::default())[0].to_string().contains("`stomp` feature")
     );

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::config::Document;
 use corriere::prelude::ListenerDef;
 use corriere_core::provider::TlsFiles;

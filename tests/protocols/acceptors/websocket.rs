@@ -1,5 +1,6 @@
 //! Tests of STOMP and AMQP over WebSocket, with tungstenite as the client.
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::client_helpers::or_timeout;
 use futures_util::{SinkExt, StreamExt};
 use tokio_tungstenite::client_async;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere::broker::BrokerAccess;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::client_helpers::or_timeout;
 use tokio::io::AsyncReadExt;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_core::provider::{AcknowledgeMode, TlsFiles};
 use corriere_core::{Destination, Message, SendOptions, Value};
 use corriere_net::Stream;

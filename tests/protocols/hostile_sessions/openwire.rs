@@ -5,15 +5,15 @@ use std::io::Write;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use corriere_core::provider::Password;
-use corriere_core::{DestinationKind, Message};
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::{
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{
     self as wire, ConnectionId, ConnectionInfo, ConsumerId, ConsumerInfo, DestinationInfo,
     DestinationOperation, LocalTransactionId, MessageId, MessageKind, ProducerId, ProducerInfo, SessionId,
     SessionInfo, TransactionId, TransactionInfo, TransactionOperation,
 };
-use corriere_openwire::{Structure, WireFormat};
+use corriere_activemq::{Structure, WireFormat};
+use corriere_core::provider::Password;
+use corriere_core::{DestinationKind, Message};
 use flate2::Compression;
 use flate2::write::DeflateEncoder;
 

@@ -4,6 +4,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere::broker::BrokerAccess;
 use corriere_core::{AcknowledgeMode, Destination, Message};
 use corriere_tests::broker_helpers::vm_connection;
 use corriere_tests::client_helpers::{next, or_timeout};

@@ -8,6 +8,7 @@ mod sessions;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere_tests::application_helpers::start_application;
 
 /// Starts a broker that listens on `scheme` and has the further `keys`. Also returns its URL.

@@ -7,7 +7,7 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_net::{BrokerContext, Listener, Network, Protocols};
-use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_tests::broker_helpers::start_unique_broker;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, QoS};

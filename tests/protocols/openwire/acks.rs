@@ -1,7 +1,7 @@
 //! Tests the effect of each OpenWire ack type. One consumer sends the ack, and the test then checks which
 //! messages a second consumer receives.
 
-use corriere_openwire::structures::{AckType, MessageAck, Throwable};
+use corriere_activemq::structures::{AckType, MessageAck, Throwable};
 
 use crate::openwire::peer::{Peer, id_of, queue};
 use crate::openwire::server::Server;
@@ -10,7 +10,7 @@ use crate::openwire::server::Server;
 /// three dispatches.
 async fn client_with_three_messages(
     server: &Server,
-) -> (Peer, Vec<corriere_openwire::structures::MessageDispatch>) {
+) -> (Peer, Vec<corriere_activemq::structures::MessageDispatch>) {
     let orders = queue("orders");
     let mut peer = server.client().await;
     peer.open_and_send(&orders, &["one", "two", "three"]).await;

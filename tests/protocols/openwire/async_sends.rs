@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{
+    AckType, ConnectionInfo, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
+};
 use corriere_broker::BrokerConfig;
 use corriere_core::provider::{
     AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, SendMessage,
 };
 use corriere_core::{ConnectionId, Message, MessageId, ProducerId, SessionId};
 use corriere_net::{Network, NetworkOptions};
-use corriere_openwire::Structure;
 use corriere_openwire::acceptor::AcceptorOptions;
-use corriere_openwire::structures::{
-    AckType, ConnectionInfo, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
-};
 
 use crate::openwire::log::{capture_warnings, logged_for};
 use crate::openwire::peer::{Peer, queue};

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
 use corriere_broker::BrokerConfig;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_net::driver::Limits;
-use corriere_openwire::Structure;
 use corriere_openwire::acceptor::AcceptorOptions;
-use corriere_openwire::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
 use corriere_store::fs::Disk;
 use tokio::io::AsyncWriteExt;
 

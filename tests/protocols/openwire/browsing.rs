@@ -1,6 +1,6 @@
 //! Tests of queue browsers.
 
-use corriere_openwire::structures::{AckType, ConsumerInfo};
+use corriere_activemq::structures::{AckType, ConsumerInfo};
 
 use crate::openwire::peer::{Peer, queue, topic};
 use crate::openwire::server::Server;

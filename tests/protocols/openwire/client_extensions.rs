@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use corriere_core::RedeliveryOverrides;
-use corriere_core::provider::Cause;
-use corriere_openwire::Structure;
-use corriere_openwire::extensions::{self, ConsumerExtensions, RedeliveryRequest};
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::{
+use corriere_activemq::Structure;
+use corriere_activemq::extensions::{self, ConsumerExtensions, RedeliveryRequest};
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{
     AckType, ConsumerInfo, JournalTrace, MessageAck, MessageDispatch, MessagePull, TransactionOperation,
 };
+use corriere_core::RedeliveryOverrides;
+use corriere_core::provider::Cause;
 
 use crate::openwire::peer::{Peer, queue, sequence_of};
 use crate::openwire::server::Server;

@@ -1,6 +1,7 @@
 //! Tests of the broker-wide connection limit.
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 
 use crate::openwire::peer::Peer;
 

@@ -4,11 +4,11 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{ConnectionInfo, ShutdownInfo};
 use corriere_core::provider::Password;
 use corriere_net::BindError;
-use corriere_openwire::Structure;
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_openwire::structures::{ConnectionInfo, ShutdownInfo};
 
 use crate::openwire::peer::{Peer, queue};
 use crate::openwire::server::{Server, broker_config};
@@ -36,7 +36,7 @@ async fn commands_are_rejected_unless_the_connection_is_open() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     let session = peer.session_id(1);
-    let open = corriere_openwire::structures::SessionInfo { session_id: session, ..Default::default() };
+    let open = corriere_activemq::structures::SessionInfo { session_id: session, ..Default::default() };
     let (class, message) = peer.expect_rejection(open.clone()).await;
     assert_eq!(class, "javax.jms.IllegalStateException");
     assert!(message.ends_with("ConnectionInfo must be the first command"), "{message}");
@@ -71,7 +71,7 @@ async fn commands_that_use_ids_from_another_connection_are_rejected() {
     let mut peer = server.client().await;
     let session_id = other.session_id(1);
     let (class, message) = peer
-        .expect_rejection(corriere_openwire::structures::SessionInfo { session_id, ..Default::default() })
+        .expect_rejection(corriere_activemq::structures::SessionInfo { session_id, ..Default::default() })
         .await;
     assert_eq!(class, "javax.jms.IllegalStateException");
     assert!(

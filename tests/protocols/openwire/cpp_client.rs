@@ -1,12 +1,12 @@
 //! Tests of what ActiveMQ-CPP does differently from the Java client.
 
-use corriere_core::DestinationKind;
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::TransactionOperation::{Begin, CommitOnePhase, End, Prepare};
-use corriere_openwire::structures::{
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::TransactionOperation::{Begin, CommitOnePhase, End, Prepare};
+use corriere_activemq::structures::{
     self as wire, DestinationInfo, DestinationOperation, MessageKind, TransactionId, TransactionInfo,
     XaTransactionId,
 };
+use corriere_core::DestinationKind;
 
 use crate::openwire::peer::{Peer, queue, topic};
 use crate::openwire::server::Server;

@@ -1,6 +1,6 @@
 //! Tests which messages the broker marks as delivered when a client closes a consumer or disconnects.
 
-use corriere_openwire::structures::{
+use corriere_activemq::structures::{
     AckType, ConnectionInfo, ConsumerId, MessageDispatch, TransactionOperation,
 };
 
@@ -105,7 +105,7 @@ async fn abrupt_disconnect_increments_the_delivery_count_of_the_oldest_message_p
 async fn shutdown_without_a_remove_info_command_is_treated_as_an_abrupt_disconnect() {
     let server = Server::start().await;
     let (mut peer, ..) = client_with_three_messages(&server).await;
-    peer.send_oneway(corriere_openwire::structures::ShutdownInfo::default()).await;
+    peer.send_oneway(corriere_activemq::structures::ShutdownInfo::default()).await;
     assert_eq!(attempts(&server, &["one", "two", "three"]).await, [1, 0, 0]);
 }
 
@@ -198,7 +198,7 @@ async fn removing_an_unknown_consumer_producer_or_session_fails() {
         Peer::remove_info(peer.producer_id(1, 1), -1),
         Peer::remove_info(peer.session_id(2), -1),
         Peer::remove_info(queue("orders"), -1),
-        corriere_openwire::structures::RemoveInfo::default(),
+        corriere_activemq::structures::RemoveInfo::default(),
     ] {
         let (class, _) = peer.expect_rejection(removal).await;
         assert_eq!(class, "javax.jms.IllegalStateException");

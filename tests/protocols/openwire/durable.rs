@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Capability, Dispatch, ProviderError};
-use corriere_core::{Message, MessageId};
-use corriere_openwire::Structure;
-use corriere_openwire::acceptor::Acceptor;
-use corriere_openwire::structures::{
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{
     ConnectionInfo, ConsumerControl, ConsumerInfo, MessageDispatch, RemoveSubscriptionInfo,
 };
+use corriere_core::provider::{Capability, Dispatch, ProviderError};
+use corriere_core::{Message, MessageId};
+use corriere_openwire::acceptor::Acceptor;
 
 use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::mock_provider::MockProvider;

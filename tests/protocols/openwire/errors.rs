@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use corriere_core::{DestinationKind, Message};
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::{
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{
     self as wire, BrokerInfo, ConnectionControl, ConsumerControl, ConsumerInfo, ControlCommand,
     DestinationInfo, DestinationOperation, FlushCommand, JournalTrace, MessageKind, ProducerAck,
     ProducerInfo, Response,
 };
+use corriere_core::{DestinationKind, Message};
 
 use crate::openwire::log::{capture_warnings, logged_for};
 use crate::openwire::peer::{Peer, queue, topic};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use corriere_openwire::Structure;
-use corriere_openwire::structures::TransactionOperation::{Begin, CommitOnePhase};
-use corriere_openwire::structures::{AckType, ConnectionInfo, ConsumerControl, MessagePull};
+use corriere_activemq::Structure;
+use corriere_activemq::structures::TransactionOperation::{Begin, CommitOnePhase};
+use corriere_activemq::structures::{AckType, ConnectionInfo, ConsumerControl, MessagePull};
 
 use crate::openwire::peer::{Peer, queue, topic};
 use crate::openwire::server::Server;

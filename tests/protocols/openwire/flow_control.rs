@@ -1,7 +1,7 @@
 //! Tests of producer windows, consumer prefetch and `no_local`.
 
-use corriere_openwire::Structure;
-use corriere_openwire::structures::{ConsumerInfo, ProducerInfo};
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{ConsumerInfo, ProducerInfo};
 
 use crate::openwire::peer::{queue, topic};
 use crate::openwire::server::Server;

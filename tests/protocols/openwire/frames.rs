@@ -3,12 +3,12 @@
 
 use std::io::Write;
 
+use corriere_activemq::structures::{self as wire, ConnectionInfo};
 use corriere_broker::BrokerConfig;
 use corriere_core::Message;
 use corriere_core::quota::{Quotas, Resource};
 use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::AcceptorOptions;
-use corriere_openwire::structures::{self as wire, ConnectionInfo};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use tokio::io::AsyncWriteExt;
@@ -107,9 +107,9 @@ async fn large_frames_are_rejected_until_the_client_has_sent_connection_info() {
     let mut bytes = Vec::new();
     for structure in [
         peer.connection_info().into(),
-        corriere_openwire::structures::SessionInfo { session_id: peer.session_id(1), ..Default::default() }
+        corriere_activemq::structures::SessionInfo { session_id: peer.session_id(1), ..Default::default() }
             .into(),
-        corriere_openwire::structures::ProducerInfo {
+        corriere_activemq::structures::ProducerInfo {
             producer_id: peer.producer_id(1, 1),
             ..Default::default()
         }
@@ -211,7 +211,7 @@ async fn message_that_would_keep_much_more_memory_alive_than_it_is_charged_for_i
     let server = Server::start().await;
     let mut peer = server.client().await;
     peer.open_and_send(&queue("orders"), &[]).await;
-    let mut properties = corriere_openwire::primitive::PrimitiveMap::default();
+    let mut properties = corriere_activemq::primitive::PrimitiveMap::default();
     for length in [MIB, 20_000] {
         properties.push("repeated", vec![0_u8; length]);
     }

@@ -1,10 +1,10 @@
 //! Tests the handshake, inactivity monitoring and the handling of errors from the socket's `accept` call.
 
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::primitive::PrimitiveMap;
+use corriere_activemq::structures::{SessionInfo, WireFormatInfo};
+use corriere_activemq::{Structure, extensions};
 use corriere_openwire::acceptor::AcceptorOptions;
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::primitive::PrimitiveMap;
-use corriere_openwire::structures::{SessionInfo, WireFormatInfo};
-use corriere_openwire::{Structure, extensions};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
@@ -28,7 +28,7 @@ async fn handshake_error(server: &Server, input: &[u8]) -> (String, String) {
 
 fn frame(structure: &Structure) -> Vec<u8> {
     let mut bytes = Vec::new();
-    corriere_openwire::WireFormat::default().encode(structure, &mut bytes).unwrap();
+    corriere_activemq::WireFormat::default().encode(structure, &mut bytes).unwrap();
     bytes
 }
 
@@ -135,7 +135,7 @@ async fn idle_client_is_disconnected_unless_it_sends_keep_alives() {
             active.put(&Structure::KeepAliveInfo(Box::default())).await;
         }
         let ping =
-            corriere_openwire::structures::KeepAliveInfo { response_required: true, ..Default::default() };
+            corriere_activemq::structures::KeepAliveInfo { response_required: true, ..Default::default() };
         active.put(&ping.into()).await;
         let response = active.read().await;
         assert_eq!(

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere_core::{Body, DestinationKind, Message};
-use corriere_openwire::negotiation::{NegotiatedFormat, WireFormatOptions};
-use corriere_openwire::structures::{
+use corriere_activemq::negotiation::{NegotiatedFormat, WireFormatOptions};
+use corriere_activemq::structures::{
     self as wire, AckType, ConnectionId, ConsumerId, ConsumerInfo, MessageAck, MessageDispatch, MessageId,
     ProducerId, ProducerInfo, RemoveInfo, SessionId, SessionInfo, TransactionInfo, TransactionOperation,
 };
-use corriere_openwire::{FrameDecoder, Structure, WireFormat};
+use corriere_activemq::{FrameDecoder, Structure, WireFormat};
+use corriere_core::{Body, DestinationKind, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -1,11 +1,11 @@
 //! Tests of prefetch changes and slow consumer detection.
 
+use corriere_activemq::Structure;
+use corriere_activemq::extensions::{self, ConsumerExtensions};
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{AckType, ConsumerControl, ConsumerId, ConsumerInfo};
 use corriere_core::Destination;
 use corriere_core::provider::{Command, Credit, Event};
-use corriere_openwire::Structure;
-use corriere_openwire::extensions::{self, ConsumerExtensions};
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::{AckType, ConsumerControl, ConsumerId, ConsumerInfo};
 
 use crate::openwire::log::{capture_warnings, logged_for};
 use crate::openwire::mock_provider::MockProvider;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{ConsumerId, MessagePull, RemoveInfo};
 use corriere_core::provider::{Dispatch, Event, ProviderError};
 use corriere_core::{Message, SubscriptionId};
-use corriere_openwire::Structure;
-use corriere_openwire::structures::{ConsumerId, MessagePull, RemoveInfo};
 
 use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::mock_provider::MockProvider;

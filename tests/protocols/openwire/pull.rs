@@ -1,6 +1,6 @@
 //! Tests of zero-prefetch consumers.
 
-use corriere_openwire::structures::{ConsumerId, MessagePull};
+use corriere_activemq::structures::{ConsumerId, MessagePull};
 
 use crate::openwire::peer::{Peer, queue, text_of};
 use crate::openwire::server::Server;

@@ -2,7 +2,7 @@
 //! clients can send such acks. To avoid losing messages, the broker must apply the ack only to messages that
 //! the application is known to have received.
 
-use corriere_openwire::structures::{
+use corriere_activemq::structures::{
     AckType, ConsumerInfo, MessageAck, MessageDispatch, TransactionOperation,
 };
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use corriere_activemq::structures::{self as wire, FlushCommand};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Destination, Timestamp};
 use corriere_net::driver::Limits;
 use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_openwire::structures::{self as wire, FlushCommand};
 use corriere_store::{MemoryStore, MessageStore};
 
 use super::peer::Peer;

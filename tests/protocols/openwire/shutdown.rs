@@ -1,9 +1,9 @@
 //! Tests of acceptor and broker shutdown.
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::TransactionOperation::{Begin, CommitOnePhase};
+use corriere_activemq::structures::{AckType, FlushCommand};
 use corriere_core::provider::ProviderError;
-use corriere_openwire::Structure;
-use corriere_openwire::structures::TransactionOperation::{Begin, CommitOnePhase};
-use corriere_openwire::structures::{AckType, FlushCommand};
 use tokio::net::TcpStream;
 
 use crate::openwire::mock_provider::MockProvider;

@@ -1,6 +1,6 @@
 //! A basic send, receive and acknowledge test.
 
-use corriere_openwire::structures::AckType;
+use corriere_activemq::structures::AckType;
 
 use crate::openwire::peer::{Peer, queue};
 use crate::openwire::server::Server;

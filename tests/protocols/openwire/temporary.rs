@@ -1,10 +1,10 @@
 //! Tests of temporary destinations and their advisories.
 
-use corriere_core::DestinationKind;
-use corriere_openwire::Structure;
-use corriere_openwire::structures::{
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{
     self as wire, AckType, ConsumerId, DestinationInfo, DestinationOperation, Message,
 };
+use corriere_core::DestinationKind;
 
 use crate::openwire::peer::{Peer, topic};
 use crate::openwire::server::Server;

@@ -1,7 +1,7 @@
 //! Tests of local transactions and of invalid XA requests.
 
-use corriere_openwire::Structure;
-use corriere_openwire::structures::{
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{
     AckType, ConnectionInfo, ConsumerInfo, TransactionId, TransactionInfo, TransactionOperation,
     XaTransactionId,
 };

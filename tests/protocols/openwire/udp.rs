@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use corriere::Application;
-use corriere_openwire::structures::AckType;
+use corriere::broker::BrokerAccess;
+use corriere_activemq::structures::AckType;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{self, or_timeout};
 use corriere_tests::random::env_u64;

@@ -1,7 +1,7 @@
 //! Tests that the broker rejects and logs requests for unsupported ActiveMQ features.
 
+use corriere_activemq::structures::{BrokerInfo, ConsumerInfo, NetworkBridgeFilter};
 use corriere_core::Message;
-use corriere_openwire::structures::{BrokerInfo, ConsumerInfo, NetworkBridgeFilter};
 
 use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::peer::{queue, topic};

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::Message;
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_sql::DataSource;
-use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
 use corriere_store::fs::Disk;
 use corriere_store::{
     Backup, BackupError, Completion, DeliveryState, MessageStore, OpenedStore, PageSummary, Recipient,

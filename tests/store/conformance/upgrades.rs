@@ -1,6 +1,6 @@
 //! Opens the stores in `tests/store/fixtures`, which earlier builds have written, and refuses newer ones.
 //!
-//! `CONFIG_DOCS=overwrite cargo test --workspace --test stores upgrades::` rewrites the fixtures of [`GENERATION`].
+//! `CONFIG_DOCS=overwrite cargo test --workspace --all-features --test stores upgrades::` rewrites the fixtures of [`GENERATION`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

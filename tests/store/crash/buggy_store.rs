@@ -1,12 +1,12 @@
 //! An in-memory store into which bugs can be injected, to verify that the test oracles detect each bug.
 //!
-//! Unlike `corriere_store::FakeStore`, it simulates a disk that crashes and recovers.
+//! Unlike `corriere_simulation::FakeStore`, it simulates a disk that crashes and recovers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use corriere_core::Message;
-use corriere_store::fs::{CrashMode, Fault};
+use corriere_simulation::{CrashMode, Fault};
 use corriere_store::{
     Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
     ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_store::fs::{CrashMode, Fault, SimFileSystem};
+use corriere_simulation::{CrashMode, Fault, SimFileSystem};
 use corriere_store::{MessageStore, StoreError};
 
 /// A store that is driven manually. It performs background work only when the test calls one of these

@@ -15,7 +15,7 @@ use corriere_broker::machine::{
 };
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 use corriere_store::{
     Attempt, AttemptSlot, Completion, MessageStore, OpenedStore, StoreError, StoreEvent, StoreOperation,
     StoredId, WriteBatch,

@@ -24,9 +24,11 @@ const LAYERS: &[(&str, &str)] = &[
     ("corriere_container::", "listener container"),
     ("corriere_core::client::", "session"),
     ("corriere_core::failover::", "failover"),
-    ("corriere_openwire::codec::", "OpenWire codec"),
+    ("corriere_activemq::codec::", "OpenWire codec"),
+    ("corriere_activemq::", "OpenWire connection"),
     ("corriere_openwire::", "OpenWire connection"),
     ("corriere_net::", "network"),
+    ("corriere_socket::", "network"),
     ("corriere_broker::machine::", "state machine"),
     ("corriere_broker::", "broker runtime"),
 ];

@@ -12,8 +12,7 @@ use corriere::core::{
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::DestinationPattern;
 use corriere_journal::{JournalOptions, JournalStore};
-use corriere_sql::DataSource;
-use corriere_sql::store::{SqlStore, SqlStoreOptions};
+use corriere_sql_store::{DataSource, SqlStore, SqlStoreOptions};
 use corriere_store::MessageStore;
 use corriere_store::fs::Disk;
 use serde_json::Value;

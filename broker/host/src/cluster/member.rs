@@ -1,11 +1,46 @@
 //! The state of this process's member of a replicated cluster, which exists whether or not the broker runs.
 
-use std::fmt::Debug;
+use std::sync::Arc;
 
-/// A member of a cluster, as health checks and metrics see it.
-pub trait ObservedMember: Debug + Send + Sync {
-    /// Returns the member's state, without I/O.
-    fn state(&self) -> MemberState;
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+
+use super::Cluster;
+
+/// Reports on the member, also while it follows and the application waits.
+#[derive(Debug)]
+pub(crate) struct MemberHealth(pub(crate) Arc<dyn Cluster>);
+
+impl HealthIndicator for MemberHealth {
+    fn check(&self, probe: Probe<'_>, _is_running: bool) -> Vec<(String, ComponentHealth)> {
+        let state = self.0.state();
+        let component = |name: &str, is_up, problem: &str| {
+            let health =
+                if is_up { ComponentHealth::UP } else { ComponentHealth::new(HealthStatus::Down, problem) };
+            (name.to_owned(), health)
+        };
+        match probe {
+            Probe::Readiness if !state.is_leader => vec![component("member", false, &state.refusal())],
+            // Asks whether this member has caught up, and whether another may be stopped.
+            Probe::Named("cluster") => {
+                let problem =
+                    if state.has_leader { "catching up" } else { "no contact with a working leader" };
+                vec![
+                    component("member", state.is_caught_up, problem),
+                    component(
+                        "cluster",
+                        state.is_cluster_complete,
+                        "some member is behind or damaged, or there are fewer than three; stop no other member",
+                    ),
+                ]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    #[cfg(feature = "metrics")]
+    fn sample_metrics(&self, _is_running: bool) {
+        self.0.state().record();
+    }
 }
 
 /// The state of a member. The default describes one that has not joined its cluster yet.
@@ -47,7 +82,7 @@ impl MemberState {
     }
 
     #[cfg(feature = "metrics")]
-    pub(super) fn record(&self) {
+    pub(crate) fn record(&self) {
         for (name, description, value) in [
             ("corriere_member_leader", "Whether this member leads.", self.is_leader.into()),
             (

@@ -1,22 +1,33 @@
 //! The interface through which the `corriere` program supplies a replicated message store.
 
+mod member;
+
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_config::{ConfigError, ConfigErrors, Setting};
+use corriere_container::application::Error;
 use corriere_journal::JournalOptions;
 use corriere_journal::replica::REPLICATION_DIRECTORY;
 use corriere_store::MessageStore;
 
-use super::local_journal;
-use crate::application::Error;
-use crate::application::standby::Standby;
-use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig, ReplicationConfig, Setting};
-use crate::observability::ObservedMember;
+pub(crate) use self::member::MemberHealth;
+pub use self::member::MemberState;
+use crate::BrokerError;
+use crate::config::{EmbeddedBrokerConfig, ReplicationConfig};
+use crate::settings::local_journal;
+use crate::standby::Standby;
 
 /// This process's member of a replicated cluster. It outlives the application, which runs only while the member
 /// leads. An error is the reason why the member cannot run.
+///
+/// Pass it to `ApplicationBuilder::extension_argument` as an `Arc<dyn Cluster>`.
 #[async_trait]
-pub trait Cluster: ObservedMember {
+pub trait Cluster: Debug + Send + Sync {
+    /// Returns the member's state, without I/O.
+    fn state(&self) -> MemberState;
+
     /// Validates the settings without starting the member.
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String>;
 
@@ -29,7 +40,9 @@ pub trait Cluster: ObservedMember {
 
     /// Describes the members, for the admin API.
     #[cfg(feature = "admin")]
-    fn members(&self) -> Vec<corriere_admin::model::MemberInfo>;
+    fn members(&self) -> Vec<corriere_admin::model::MemberInfo> {
+        Vec::new()
+    }
 }
 
 /// The reason why a member cannot run.
@@ -41,7 +54,7 @@ pub enum MemberError {
     Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
-pub(super) fn check(
+pub(crate) fn check(
     table: &EmbeddedBrokerConfig,
     cluster: Option<&dyn Cluster>,
     problems: &mut ConfigErrors,
@@ -83,7 +96,7 @@ pub(super) fn check(
 }
 
 /// Waits as a standby until this member leads.
-pub(super) async fn open(
+pub(crate) async fn open(
     cluster: &dyn Cluster,
     settings: &Setting<ReplicationConfig>,
     journal: JournalOptions,
@@ -94,6 +107,6 @@ pub(super) async fn open(
         MemberError::Settings(reason) => {
             ConfigError::Invalid { location: settings.location.clone(), reason }.into()
         }
-        MemberError::Failed(error) => Error::MemberFailed(error),
+        MemberError::Failed(error) => BrokerError::MemberFailed(error).into(),
     })
 }

@@ -2,10 +2,10 @@
 
 use corriere_core::Destination;
 
-use crate::field::choice;
-use crate::reader::TableReader;
-use crate::table::Table;
-use crate::{Location, Setting};
+use corriere_config::field::choice;
+use corriere_config::reader::TableReader;
+use corriere_config::table::Table;
+use corriere_config::{Location, Setting};
 
 /// A bridge between the embedded broker and another broker.
 #[derive(Clone, Debug, PartialEq, Table)]

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use corriere_core::{Destination, RedeliveryPolicy};
 
+use super::pattern::remove_duplicate_patterns;
 use super::policies::{DEAD_LETTER_QUEUE, DeadLetterConfig};
-use super::queue_or_topic::remove_duplicate_patterns;
 use super::{
     BridgeConfig, ForwardConfig, NetworkConfig, PolicyConfig, ReplicationConfig, StoreConfig,
     VirtualTopicConfig,
 };
-use crate::field::choice;
-use crate::reader::TableReader;
-use crate::table::Table;
-use crate::{ExplicitKeys, Named, Preset, Setting};
+use corriere_config::reader::TableReader;
+use corriere_config::table::Table;
+use corriere_config::{ExplicitKeys, Named, Preset, Setting};
 
 /// The embedded broker. It is started if this table is present, or if no connection factory is defined.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -160,5 +159,3 @@ pub(super) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
     name.chars().all(is_allowed) && name.chars().any(|character| character != '.')
 }
-
-choice!(Preset { "activemq" => ActiveMq });

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_core::provider::Password;
 
-use crate::table::Table;
-use crate::{Location, Setting};
+use corriere_config::table::Table;
+use corriere_config::{Location, Setting};
 
 const CLAIM: &str = "the name of a claim";
 const DN: &str = "a distinguished name such as \"ou=people,dc=example,dc=com\"";
@@ -97,13 +97,16 @@ impl LoginConfig {
 
 #[cfg(test)]
 mod tests {
-    use crate::{ConfigError, Document};
+    use corriere_config::{ConfigError, Document};
+
+    use crate::config::EmbeddedBrokerConfig;
 
     #[test]
     fn error_about_a_table_masks_the_password_variable_that_created_it() {
         let document =
             Document::new().with_environment([("CORRIERE__BROKER__LDAP__BIND_PASSWORD", "hunter2")]);
-        let location = document.read(&[]).unwrap().broker.unwrap().network.login.ldap.unwrap().location;
+        let broker = EmbeddedBrokerConfig::of(&document.read(&[]).unwrap()).unwrap();
+        let location = broker.network.login.ldap.unwrap().location;
         let error = ConfigError::Invalid { location, reason: "`url` is missing".to_owned() }.to_string();
         assert!(error.contains("BIND_PASSWORD=***"), "{error}");
     }

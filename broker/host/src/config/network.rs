@@ -2,13 +2,11 @@
 
 use std::path::PathBuf;
 
-use corriere_core::quota::Quotas;
-
-use super::queue_or_topic::remove_duplicate_patterns;
-use super::{LoginConfig, PatternConfig};
-use crate::reader::TableReader;
-use crate::table::Table;
-use crate::{Location, Named, Setting};
+use super::pattern::remove_duplicate_patterns;
+use super::{LoginConfig, PatternConfig, QuotasConfig};
+use corriere_config::reader::TableReader;
+use corriere_config::table::Table;
+use corriere_config::{Location, Named, Setting};
 
 const GROUPS: &str = "a list of group names such as [\"billing\"]";
 
@@ -42,7 +40,7 @@ pub struct NetworkConfig {
     #[key(expects = GROUPS)]
     pub xa_groups: Option<Setting<Vec<String>>>,
     /// Limits on what each remote user can make the broker hold. Without users, they apply to each connection.
-    pub quotas: Option<Setting<Quotas>>,
+    pub quotas: Option<Setting<QuotasConfig>>,
     /// The certificates for `ssl://` addresses. The broker reloads them when they change.
     #[key(equivalent = "`sslContext`")]
     pub tls: Option<Setting<TlsConfig>>,

@@ -4,19 +4,23 @@
 use corriere_core::Destination;
 
 use super::broker::is_valid_name;
-use super::{BridgeConfig, BridgeDirection, Configuration, EmbeddedBrokerConfig};
-use crate::reader::TableReader;
-use crate::{ConfigError, Setting};
+use super::{BridgeConfig, BridgeDirection, EmbeddedBrokerConfig};
+use corriere_config::reader::TableReader;
+use corriere_config::{ConfigError, Configuration, Setting};
 
 /// The name of the bridge to the other peers.
 const BRIDGE: &str = "peers";
 
-pub(super) fn expand(configuration: &mut Configuration, root: &TableReader<'_>) {
+pub(super) fn expand(
+    configuration: &mut Configuration,
+    broker: &mut Option<EmbeddedBrokerConfig>,
+    root: &TableReader<'_>,
+) {
     for (_, factory) in &mut configuration.connection_factories.0 {
         if !factory.url.value.starts_with("peer:") {
             continue;
         }
-        let broker = configuration.broker.get_or_insert_with(EmbeddedBrokerConfig::default);
+        let broker = broker.get_or_insert_with(EmbeddedBrokerConfig::default);
         match join_group(broker, &factory.url) {
             Ok(url) => factory.url.value = url,
             Err(reason) => {
@@ -77,7 +81,7 @@ fn join_group(broker: &mut EmbeddedBrokerConfig, url: &Setting<String>) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use crate::Document;
+    use corriere_config::Document;
 
     #[test]
     fn conflicting_or_malformed_peer_url_is_rejected() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use corriere_core::RedeliveryOverrides;
 
 use super::PatternConfig;
-use super::connection_factories::MAXIMUM_PREFETCH;
-use crate::Setting;
-use crate::field::choice;
-use crate::table::Table;
+use corriere_config::MAXIMUM_PREFETCH;
+use corriere_config::Setting;
+use corriere_config::field::choice;
+use corriere_config::table::Table;
 
 /// Overrides of broker settings for matching destinations.
 #[derive(Clone, Debug, PartialEq, Table)]

@@ -4,26 +4,25 @@ use std::collections::BTreeMap;
 
 use corriere_core::quota::{Quotas, Resource};
 
-use crate::Named;
-use crate::reader::TableReader;
-use crate::schema::KeySchema;
-use crate::table::Table;
+use corriere_config::Named;
+use corriere_config::table::Table;
 
 /// A lower limit would not leave room for ordinary frames.
 const MIN_BUFFERED_BYTES: i64 = 1024 * 1024;
 
-#[derive(Table)]
-struct QuotasConfig {
+/// The limits on what one user can make the broker hold.
+#[derive(Clone, Debug, PartialEq, Table)]
+pub struct QuotasConfig {
     #[key(flatten)]
     limits: Limits,
     /// Limits for the members of a group, with the keys above. If several of a user's groups set a key, the
     /// highest value applies.
     #[key(inherited)]
-    groups: Named<Limits>,
+    pub(super) groups: Named<Limits>,
 }
 
-#[derive(Table)]
-struct Limits {
+#[derive(Clone, Debug, PartialEq, Table)]
+pub(super) struct Limits {
     /// Maximum number of a user's connections.
     #[key(default = 20_000)]
     connections: Option<u32>,
@@ -66,13 +65,13 @@ impl Limits {
     }
 }
 
-impl Table for Quotas {
-    const KEYS: &'static [KeySchema] = QuotasConfig::KEYS;
-
-    fn read(table: &TableReader<'_>) -> Option<Self> {
-        let QuotasConfig { limits, groups } = QuotasConfig::read(table)?;
-        let groups = groups.iter().map(|(name, limits)| (name.to_owned(), limits.by_resource())).collect();
-        Some(Self { limits: limits.by_resource(), groups })
+impl QuotasConfig {
+    /// Returns the limits that the table sets.
+    #[must_use]
+    pub fn quotas(&self) -> Quotas {
+        let groups =
+            self.groups.iter().map(|(name, limits)| (name.to_owned(), limits.by_resource())).collect();
+        Quotas { limits: self.limits.by_resource(), groups }
     }
 }
 
@@ -84,7 +83,11 @@ mod tests {
     fn schema_documents_the_default_quotas() {
         for resource in Resource::ALL {
             let default = Limits::key(resource.key()).default_value(false).unwrap();
-            assert_eq!(crate::value::size(&default), Some(resource.default_limit()), "{resource:?}");
+            assert_eq!(
+                corriere_config::value::size(&default),
+                Some(resource.default_limit()),
+                "{resource:?}"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::table::Table;
+use corriere_config::table::Table;
 
 /// The broker's place in a replicated cluster.
 #[derive(Clone, Debug, PartialEq, Table)]

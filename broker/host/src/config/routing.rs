@@ -3,11 +3,9 @@
 use corriere_core::{Destination, DestinationPattern, Selector};
 
 use super::PatternConfig;
-use crate::field::{Field, scalar};
-use crate::reader::TableReader;
-use crate::schema::{KeySchema, Kind};
-use crate::table::Table;
-use crate::{ConfigError, Location, Setting, value};
+use corriere_config::reader::TableReader;
+use corriere_config::table::Table;
+use corriere_config::{Location, Setting};
 
 /// A rule that copies the messages sent to some destinations to others.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -44,27 +42,4 @@ pub struct VirtualTopicConfig {
     /// Whether a consumer queue gets only the messages that match the selector of one of its past or present consumers.
     #[key(default = false, equivalent = "`selectorAware` with `virtualSelectorCacheBrokerPlugin`")]
     pub selector_aware: bool,
-}
-
-// A pattern with a key of its own is for topics. Other tables use `PatternConfig`.
-scalar!(
-    DestinationPattern,
-    Kind::Text("a topic name, optionally with `*` or `>` wildcard segments"),
-    |found| { Self::topic(&value::string(found)?).ok() }
-);
-
-impl Field for Selector {
-    const KIND: Kind = Kind::Text("a message selector");
-
-    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
-        match Self::parse(&<String as Field>::read(table, key)?) {
-            Ok(selector) => Some(selector),
-            Err(error) => {
-                let (location, reason) = (table.location(key.name), error.to_string());
-                let expected = || "a message selector".to_owned();
-                table.report(location.error(expected, |location| ConfigError::Invalid { location, reason }));
-                None
-            }
-        }
-    }
 }

@@ -3,10 +3,10 @@
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use crate::reader::TableReader;
-use crate::schema::{Kind, size};
-use crate::table::Table;
-use crate::{ConfigError, ExplicitKeys, Setting};
+use corriere_config::reader::TableReader;
+use corriere_config::schema::{Kind, size};
+use corriere_config::table::Table;
+use corriere_config::{ConfigError, ExplicitKeys, Setting};
 
 const MIN_FILE_LENGTH: u64 = 16 << 10;
 /// The fewest segments in `store_limit`. The journal and the users' shares take up to seven.

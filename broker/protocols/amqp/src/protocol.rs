@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
 use corriere_core::url_option::UrlOption;
 use corriere_net::{
-    BrokerContext, CLOSE_LINGER, Client, ListenOptions, Protocol, Stream, Upstream, WebSocketMessage,
-    inbound_channel,
+    BrokerContext, CLOSE_LINGER, Client, LinkedProtocol, ListenOptions, Protocol, Stream, Upstream,
+    WebSocketMessage, inbound_channel,
 };
 use fe2o3_amqp_types::definitions::{self, AmqpError, ErrorCondition, Fields};
 use fe2o3_amqp_types::performatives::{ChannelMax, Close, MaxFrameSize, Open};
@@ -121,6 +121,13 @@ fn refusal(error: Error) -> definitions::Error {
         info.insert("invalid-field".into(), Value::Symbol("container-id".into()));
     }
     error
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "amqp",
+        add: |protocols| protocols.add(|broker, _, options| Amqp::new(broker, options)),
+    }
 }
 
 #[async_trait]

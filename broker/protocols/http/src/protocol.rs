@@ -8,7 +8,9 @@ use axum::{Router, middleware};
 use corriere_core::url_option::UrlOption;
 use corriere_net::mapping::MAX_HEADER_BYTES;
 use corriere_net::web::rejection;
-use corriere_net::{BrokerContext, Client, ListenOptions, Protocol, Stream, shutdown_requested};
+use corriere_net::{
+    BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, shutdown_requested,
+};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
@@ -43,6 +45,13 @@ impl Http {
         #[cfg(feature = "wsn")]
         let router = if options.wsn == Some(true) { router.merge(crate::wsn::router()) } else { router };
         Self(router.layer(cors).with_state(Arc::new(Context::new(broker, options))))
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "http",
+        add: |protocols| protocols.add(|broker, _, options| Http::new(broker, options)),
     }
 }
 

@@ -96,7 +96,7 @@ impl Connection<'_> {
     /// Serves the client. Returns `Ok` if it has sent `DISCONNECT`.
     async fn run(&mut self, reader: &mut Reader, mut inbound: UnboundedReceiver<Inbound>) -> Result {
         self.session.link.driver.charge_to(&self.client.budget());
-        self.writer.charge_to(self.client.budget(), self.session.link.driver.limits());
+        self.writer.charge_to(self.client.budget(), self.session.link.driver.limits().stall_timeout);
         let mut interruption = pin!(interruption(self.client));
         loop {
             let mut order_deadline: Option<Instant> = None;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::url_option::UrlOption;
-use corriere_net::{BrokerContext, Client, ListenOptions, Protocol, Stream};
+use corriere_net::{BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream};
 
 use crate::connection;
 use crate::options::{MqttOptions, URL_OPTIONS};
@@ -21,6 +21,13 @@ impl Mqtt {
     #[must_use]
     pub fn new(broker: BrokerContext, options: MqttOptions) -> Self {
         Self { broker, options }
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "mqtt",
+        add: |protocols| protocols.add(|broker, _, options| Mqtt::new(broker, options)),
     }
 }
 

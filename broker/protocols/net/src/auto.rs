@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::url_option::{UrlOption, milliseconds};
+use corriere_socket::detect_protocol;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
 use crate::client::{Client, shutdown_requested};
-use crate::detect::detect_protocol;
 use crate::protocol::{ListenOptions, Protocol};
 use crate::stream::Stream;
 

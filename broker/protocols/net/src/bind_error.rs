@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use corriere_core::broker_url::replacement_for;
+use corriere_core::cargo_feature;
 use corriere_core::url_option::UrlOptionError;
 use thiserror::Error;
 
@@ -40,9 +41,7 @@ pub enum BindError {
         nearest: Option<&'static str>,
     },
     /// The URL selects a protocol that is not included in this build.
-    #[error(
-        "cannot listen on `{url}`: the protocol requires the `{feature}` feature, which is not enabled in this build"
-    )]
+    #[error("cannot listen on `{url}`: the protocol {}", cargo_feature::required(feature))]
     Feature {
         /// The URL, without options.
         url: String,

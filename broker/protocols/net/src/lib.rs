@@ -18,7 +18,6 @@ mod client;
 #[cfg(feature = "udp")]
 mod datagram;
 mod descriptors;
-mod detect;
 pub mod driver;
 mod identity;
 mod listen_url;
@@ -46,23 +45,23 @@ mod websocket;
 
 pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
+pub use corriere_socket::{ReadHalf, WriteHalf, detect_protocol};
 #[cfg(feature = "udp")]
 pub use datagram::{DatagramLink, Greeting};
 pub use descriptors::raise_descriptor_limit;
-pub use detect::detect_protocol;
 pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions, OutgoingPermit};
 pub use protocol::{ListenOptions, Protocol};
-pub use protocols::{BrokerContext, Protocols};
+pub use protocols::{BrokerContext, LinkedProtocol, Protocols};
 pub use registry::Registration;
 pub use source::source;
 #[cfg(feature = "websocket")]
 #[doc(hidden)]
 pub use stream::fuzz_websocket;
-pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WebSocketMessage, WriteHalf};
+pub use stream::{CLOSE_LINGER, Stream, WebSocketMessage};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
 #[doc(hidden)]
 pub use user_id::set_user_id;

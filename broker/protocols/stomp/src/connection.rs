@@ -79,7 +79,7 @@ impl Connection<'_> {
         mut inbound: UnboundedReceiver<Inbound>,
     ) -> Result<Option<String>> {
         self.driver.charge_to(&self.client.budget());
-        self.writer.charge_to(self.client.budget(), self.driver.limits());
+        self.writer.charge_to(self.client.budget(), self.driver.limits().stall_timeout);
         let mut interruption = pin!(interruption(self.client));
         loop {
             while let Some(raw) = input.next_buffered()? {

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::url_option::UrlOption;
-use corriere_net::{BrokerContext, Client, ListenOptions, Protocol, Stream, WebSocketMessage};
+use corriere_net::{
+    BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, WebSocketMessage,
+};
 
 use crate::codec::{Encoder, first_frame};
 use crate::connection;
@@ -23,6 +25,13 @@ impl Stomp {
     #[must_use]
     pub fn new(broker: BrokerContext, options: StompOptions) -> Self {
         Self { broker, options }
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "stomp",
+        add: |protocols| protocols.add(|broker, _, options| Stomp::new(broker, options)),
     }
 }
 

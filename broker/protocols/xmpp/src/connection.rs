@@ -75,7 +75,7 @@ impl Connection<'_> {
     async fn run(&mut self, mut inbound: UnboundedReceiver<Inbound>) -> Result {
         let Self { session, driver, link, client } = self;
         driver.charge_to(&client.budget());
-        link.writer.charge_to(client.budget(), driver.limits());
+        link.writer.charge_to(client.budget(), driver.limits().stall_timeout);
         link.writer.set_heartbeat_interval(Some(KEEPALIVE_INTERVAL));
         let mut interruption = pin!(interruption(client));
         // A response can be much larger than its request, so the driver must also admit the buffered stanzas.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::url_option::UrlOption;
-use corriere_net::{BrokerContext, Client, ListenOptions, Protocol, Stream, parse_max_frame_size};
+use corriere_net::{
+    BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
+};
 use tokio::net::TcpStream;
 
 use crate::encoder::Encoder;
@@ -29,6 +31,13 @@ impl Xmpp {
     #[must_use]
     pub fn new(broker: BrokerContext, options: XmppOptions) -> Self {
         Self { broker, options }
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "xmpp",
+        add: |protocols| protocols.add(|broker, _, options| Xmpp::new(broker, options)),
     }
 }
 

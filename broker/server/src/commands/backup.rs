@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_journal::backup;
 use corriere_journal::replica::store_directories;
 use corriere_store::fs::{Disk, FileSystem};
@@ -122,7 +123,8 @@ impl Restore {
     fn directory(&self) -> Result<PathBuf> {
         let mut document = load_configuration(self.config.as_deref())?;
         set_data_directory(&mut document, self.data.as_deref())?;
-        let broker = document.read(&[])?.broker.context("the configuration has no `[broker]` table")?;
+        let broker = EmbeddedBrokerConfig::of(&document.read(&[])?)
+            .context("the configuration has no `[broker]` table")?;
         ensure!(
             broker.store.url.is_none(),
             "`broker.store.url` is set, so the messages are in a database; restore it with the database's own tools"

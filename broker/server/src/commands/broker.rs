@@ -1,10 +1,10 @@
-//! The `corriere broker` and `corriere check` commands. The standalone broker runs as an ordinary
-//! [`Application`] that has no message listeners.
+//! The `corriere broker` and `corriere check` commands.
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 #[cfg(feature = "replication")]
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use corriere::Application;
@@ -19,6 +19,7 @@ use super::cluster::Certificates;
 #[cfg(feature = "replication")]
 use crate::member::Member;
 use crate::memory;
+use crate::server::Server;
 use crate::terminal::Terminal;
 
 #[derive(Debug, clap::Args)]
@@ -55,8 +56,15 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    #[tokio::main]
-    pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let runtime = tokio::runtime::Runtime::new()?;
+        let result = runtime.block_on(self.serve(terminal));
+        // A signal during startup must not wait for the store's recovery, which can resume after an exit at any point.
+        runtime.shutdown_timeout(Duration::from_secs(1));
+        result
+    }
+
+    async fn serve(self, terminal: Terminal) -> Result<()> {
         // `systemctl reload` sends SIGHUP, which terminates a process that has no handler. The application
         // installs its own handler only after recovery, and only if it has files to reload.
         #[cfg(unix)]
@@ -71,31 +79,32 @@ impl Options {
                 .boxed()
         };
         let mut filter = corriere::observability::log_filter();
-        // Raft logs every retry. The replication crate reports the same problems at a limited rate.
-        if !filter.iter().any(|(target, _)| target.starts_with("openraft")) {
-            filter = filter.with_target("openraft", LevelFilter::OFF);
+        for (quiet, level) in [
+            // Raft logs every retry. The replication crate reports the same problems at a limited rate.
+            ("openraft", LevelFilter::OFF),
+            // The server reports its own start and stop. Operators do not know that it is an application inside.
+            ("corriere_container", filter.default_level().unwrap_or(LevelFilter::OFF).min(LevelFilter::WARN)),
+        ] {
+            if !filter.iter().any(|(target, _)| target.starts_with(quiet)) {
+                filter = filter.with_target(quiet, level);
+            }
         }
         tracing_subscriber::registry().with(log).with(filter).init();
         let document = self.document()?;
+        let mut server = Server::new(terminal)?;
+        tokio::spawn(memory::release_periodically());
         #[cfg(feature = "replication")]
         if document.contains(&["broker", "replication"]) {
-            tokio::spawn(memory::release_periodically());
-            return Member::run(document, |app| announce(app, terminal)()).await;
+            return Member::run(&mut server, &document).await;
         }
-        let Some(app) = Application::from_document(document).start_unless_stopped().await? else {
-            return Ok(());
-        };
-        tokio::spawn(memory::release_periodically());
-        // The first future installs the signal handlers, so a script may send SIGTERM as soon as it has read the
-        // URLs.
-        let print_urls = announce(&app, terminal);
-        Ok(tokio::join!(biased; app.run_until_shutdown(), async { print_urls() }).0?)
+        server.run(Application::from_document(document)).await
     }
 
     pub(crate) fn check(self, terminal: Terminal) -> Result<()> {
-        let builder = Application::from_document(self.document()?);
-        #[cfg(feature = "replication")]
-        let builder = builder.cluster(Arc::new(Member::default()));
+        let builder = cfg_select! {
+            feature = "replication" => Arc::new(Member::default()).builder(self.document()?),
+            _ => Application::from_document(self.document()?),
+        };
         let report = builder.check()?;
         let notices: Vec<_> = report.notices.iter().map(ToString::to_string).collect();
         let settings = report.configuration.to_string();
@@ -170,14 +179,4 @@ pub(super) fn set_data_directory(document: &mut Document, data: Option<&str>) ->
         document.set("broker.data_directory", std::path::absolute(data.unwrap_or("data"))?.to_str());
     }
     Ok(())
-}
-
-/// Returns a function that prints the URLs of `app`. A closed or blocked standard output does not stop the broker.
-fn announce(app: &Application, terminal: Terminal) -> impl FnOnce() + use<> {
-    let (listen, admin) = (app.listen_urls(), app.admin_url());
-    let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
-        .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
-        .collect();
-    let print = move || drop(terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")));
-    move || drop(std::thread::Builder::new().spawn(print))
 }

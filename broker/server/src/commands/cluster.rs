@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use corriere::config::Document;
+use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, Condition, Member, MemberStatus};
 use corriere_store::fs::Disk;
@@ -126,7 +127,8 @@ impl Options {
         let (mut addresses, Certificates { mut cluster_cert, mut cluster_key, mut cluster_ca }) =
             (self.address, self.certificates);
         if let Some(path) = &self.config
-            && let Some(settings) = Document::from_file(path)?.read(&[])?.broker.and_then(|it| it.replication)
+            && let Some(settings) =
+                EmbeddedBrokerConfig::of(&Document::from_file(path)?.read(&[])?).and_then(|it| it.replication)
         {
             let settings = settings.value;
             if addresses.is_empty() {

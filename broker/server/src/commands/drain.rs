@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use corriere_activemq::backlog::{Reader, Source, Subscription, Survey, Transfer};
 use corriere_admin::model::{
     EXPORT_VERSION, ImportResult, MessageData, Overview, Record, SubscriptionDefinition,
 };
@@ -19,7 +20,6 @@ use corriere_core::broker_url::split_options;
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, Schedule, Timestamp};
-use corriere_openwire::backlog::{Reader, Source, Subscription, Survey, Transfer};
 use indicatif::ProgressBar;
 use serde::Serialize;
 use ureq::http::Method;

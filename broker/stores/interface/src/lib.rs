@@ -1,11 +1,7 @@
 //! The message store interface. The broker submits batches of operations and receives one completion per
 //! batch.
 
-#[doc(hidden)]
-pub mod codec;
 mod fact;
-#[cfg(feature = "testing")]
-mod fake;
 #[doc(hidden)]
 pub mod fs;
 #[doc(hidden)]
@@ -30,11 +26,10 @@ use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
-pub use codec::message::{decode_message, encode_message};
-pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE};
-#[cfg(feature = "testing")]
 #[doc(hidden)]
-pub use fake::FakeStore;
+pub use corriere_core::codec;
+pub use corriere_core::codec::message::{decode_message, encode_message};
+pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE};
 pub use memory::MemoryStore;
 pub use producers::{RecentProducers, Sequences, send_id};
 pub use recovered::{

@@ -171,7 +171,7 @@ fn decode(slot: &[u8]) -> Option<(StoredId, u32, u128)> {
 
 #[cfg(test)]
 mod tests {
-    use corriere_store::fs::{CrashMode, SimFileSystem};
+    use corriere_simulation::{CrashMode, SimFileSystem};
 
     use super::*;
 

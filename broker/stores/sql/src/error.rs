@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
+use corriere_database::SqlError;
 use thiserror::Error;
-
-use crate::error::SqlError;
 
 pub(super) type Result<T, E = SqlStoreError> = std::result::Result<T, E>;
 

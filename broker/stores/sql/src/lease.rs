@@ -10,13 +10,14 @@
 
 use std::time::{Duration, Instant};
 
+use corriere_database::Dialect;
+
 use super::changes::Changes;
 use super::error::{Result, SqlStoreError};
 use super::journal::Journal;
 use super::options::SqlStoreOptions;
 use super::session::{RETRY_INTERVAL, Session};
 use super::tables::{Row, Table};
-use crate::dialect::Dialect;
 
 const SELECT_LEASE: &str = "SELECT fencing_token, revision, journal_id, lease_expires, {now}, holder AS data \
                             FROM corriere_store WHERE id = 1";

@@ -1,6 +1,7 @@
 //! A [`MessageStore`] on PostgreSQL, MySQL, MariaDB or SQLite, with an optional local journal.
 //!
-//! Applications select this store with the configuration key `broker.store.url`.
+//! Applications select this store with the configuration key `broker.store.url`. The Cargo features of
+//! `corriere-database` add the drivers.
 
 mod body;
 mod changes;
@@ -33,6 +34,8 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+pub use corriere_database::DataSource;
+
 pub use self::error::SqlStoreError;
 pub use self::options::SqlStoreOptions;
 use self::pipeline::Pipeline;
@@ -56,8 +59,7 @@ use self::worker::Worker;
 ///
 /// use corriere_broker::{Broker, BrokerConfig};
 /// use corriere_core::Clock;
-/// use corriere_sql::DataSource;
-/// use corriere_sql::store::{SqlStore, SqlStoreOptions};
+/// use corriere_sql_store::{DataSource, SqlStore, SqlStoreOptions};
 ///
 /// async fn start() -> Result<Broker, Box<dyn std::error::Error>> {
 ///     let source = DataSource::from_url("postgres://corriere@localhost/broker")?;

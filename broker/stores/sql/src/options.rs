@@ -3,11 +3,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use corriere_database::{DataSource, Dialect};
 use corriere_journal::JournalOptions;
 
 use super::error::{Result, SqlStoreError};
-use crate::data_source::DataSource;
-use crate::dialect::Dialect;
 
 const LEASE_DURATIONS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_600);
 

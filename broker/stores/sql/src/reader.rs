@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::Message;
+use corriere_database::DataSource;
 use corriere_store::{RecoveredMessage, ScanRange, StoreError, StoredId};
 
 use super::body::Body;
@@ -19,7 +20,6 @@ use super::pipeline::Pipeline;
 use super::rows::Entry;
 use super::session::{MAX_ROWS, RETRY_INTERVAL, Session, has_id};
 use super::tables::{Row, Table};
-use crate::data_source::DataSource;
 
 pub(super) struct Reader<'a> {
     pub(super) pipeline: &'a Arc<Pipeline>,

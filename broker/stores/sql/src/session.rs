@@ -7,6 +7,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use corriere_database::{DataSource, Dialect};
 use corriere_store::fs::FileId;
 use futures_util::TryStreamExt;
 use sqlx::any::AnyRow;
@@ -15,8 +16,6 @@ use sqlx::{AnyConnection, Connection, Executor, Row as _};
 use super::changes::{Change, Changes};
 use super::error::{Result, SqlStoreError};
 use super::tables::{Row, Table};
-use crate::data_source::DataSource;
-use crate::dialect::Dialect;
 
 /// The pause between attempts to reach the database.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);

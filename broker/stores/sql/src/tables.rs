@@ -4,8 +4,7 @@
 //! columns and an optional binary column. The code that buffers, journals and writes rows is therefore shared.
 
 use bytes::Bytes;
-
-use crate::schema::Schema;
+use corriere_database::Schema;
 
 pub(super) const SCHEMA: Schema = Schema { component: "store", versions: &[&[], VERSION_2] };
 

@@ -1,9 +1,9 @@
 //! Begins transactions that can write on every supported database.
 
+use corriere_database::Dialect;
 use sqlx::{Pool, Transaction};
 
 use super::driver::Driver;
-use crate::dialect::Dialect;
 
 /// Begins transactions that write.
 pub trait BeginWrite<DB: Driver> {

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use corriere_core::Message;
 use corriere_core::client::DelayStore;
 use corriere_core::provider::ProviderError;
+use corriere_database::{Dialect, column};
 use sqlx::{Any, Transaction};
 use tokio::time::timeout;
 
@@ -13,7 +14,6 @@ use super::begin::BeginWrite;
 use super::relay::{RESPONSE_TIMEOUT, Relay};
 use super::send::{NewRow, new_row};
 use super::{delay, keys};
-use crate::dialect::{Dialect, column};
 
 #[async_trait]
 impl DelayStore for Relay {

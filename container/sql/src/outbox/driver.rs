@@ -1,9 +1,8 @@
 //! Executes SQL statements through a common interface for all supported `sqlx` drivers.
 
+use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
 use sqlx::Database;
-
-use crate::dialect::Dialect;
 
 /// A `sqlx` driver that the outbox and the inbox support: `Postgres`, `MySql`, `Sqlite` or `Any`.
 pub trait Driver: Database {

@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use corriere_core::Message;
+use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
 use sqlx::{Any, Pool, Transaction};
 use thiserror::Error;
@@ -14,7 +15,6 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::begin::BeginWrite;
 use super::driver::Driver;
 use super::{keys, send};
-use crate::dialect::Dialect;
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{Message, Timestamp};
+use corriere_database::column;
 use sqlx::{Any, SqlStr};
 
 use super::begin::BeginWrite;
 use super::relay::Relay;
 use super::send;
 use super::tables::{max_lease_millis, millis};
-use crate::dialect::column;
 
 /// The progress of one recurring job, which all processes share. Each method fails if the database is unavailable.
 #[doc(hidden)]

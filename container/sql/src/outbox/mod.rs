@@ -19,6 +19,7 @@ use std::sync::atomic::AtomicUsize;
 
 use corriere_core::id::ConnectionId;
 use corriere_core::{Clock, ConnectionFactory, Destination};
+use corriere_database::{DataSource, Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
@@ -37,9 +38,6 @@ use self::relay::Relay;
 pub use self::send::SendInTransaction;
 pub use self::tables::OutboxStatus;
 use self::tables::{SCHEMA, Tables};
-use crate::data_source::DataSource;
-use crate::dialect::Dialect;
-use crate::error::SqlError;
 
 /// Publishes the messages that committed transactions have written to a database.
 ///

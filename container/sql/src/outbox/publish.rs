@@ -8,9 +8,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::codec::message::decode_message;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session, Timestamp};
-use corriere_store::decode_message;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;

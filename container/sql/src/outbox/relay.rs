@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Session};
+use corriere_database::DataSource;
 use parking_lot::Mutex;
 use sqlx::AnyPool;
 use tokio::sync::Notify;
@@ -15,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use super::holds::Holds;
 use super::publish::publish;
 use super::tables::{OutboxStatus, Tables};
-use crate::data_source::DataSource;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// If a destination rejects this many sends in one batch, the relay stops sending to that destination for the

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
+use corriere_core::codec::message::encode_message;
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{ConnectionId, Message, MessageError, MessageId, Schedule, Value};
-use corriere_store::encode_message;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;

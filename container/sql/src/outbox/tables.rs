@@ -5,12 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use corriere_core::{Clock, Timestamp};
+use corriere_database::{Dialect, Schema, column};
 use futures_util::TryStreamExt;
 use sqlx::query::Query;
 use sqlx::{AnyPool, Executor, Row};
-
-use crate::dialect::{Dialect, column};
-use crate::schema::Schema;
 
 pub(super) const SCHEMA: Schema = Schema {
     component: "outbox",

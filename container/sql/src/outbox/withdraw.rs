@@ -3,17 +3,17 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
+use corriere_core::codec::message::decode_message;
 use corriere_core::provider::Capability;
 use corriere_core::{
     Body, ConnectionFactory, Destination, Message, Schedule, SendOptions, Session, Timestamp,
 };
-use corriere_store::decode_message;
+use corriere_database::Dialect;
 use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
 use super::keys;
 use super::relay::Relay;
 use super::send::WITHDRAWAL;
-use crate::dialect::Dialect;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 

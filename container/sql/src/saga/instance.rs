@@ -1,15 +1,15 @@
 //! One instance of a saga, and the changes that a transaction makes to it.
 
 use corriere_core::client::set_send_headers;
+use corriere_core::codec::message::decode_message;
 use corriere_core::id::ConnectionId;
 use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp};
-use corriere_store::decode_message;
+use corriere_database::{Dialect, column};
 use sqlx::{Any, AnyConnection, Row};
 
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
 use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, copy_to_outbox, reschedule, text};
-use crate::dialect::{Dialect, column};
 use crate::outbox::{Driver, keys, send};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.

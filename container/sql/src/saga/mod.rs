@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Clock;
+use corriere_database::{DataSource, SqlError};
 use parking_lot::Mutex;
 use sqlx::AnyPool;
 use tokio::time::{sleep, timeout};
@@ -32,8 +33,6 @@ pub use self::record::{Event, EventKind, Queued, Record, Status};
 pub use self::step::Step;
 use self::step::Turns;
 use self::tables::{SCHEMA, Tables};
-use crate::data_source::DataSource;
-use crate::error::SqlError;
 use crate::outbox::{Outbox, OutboxOptions};
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use corriere_core::Timestamp;
+use corriere_database::{Dialect, Schema, column};
 use sqlx::any::AnyRow;
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
-use crate::dialect::{Dialect, column};
 use crate::outbox::Driver;
 use crate::outbox::begin::begin;
-use crate::schema::Schema;
 
 pub(super) const SCHEMA: Schema = Schema {
     component: "saga",

@@ -1,6 +1,6 @@
 //! Builds and starts an application.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::error::Error as StdError;
 use std::fmt;
 use std::io::Write;
@@ -21,12 +21,13 @@ use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
-use crate::application::standby::Standby;
-use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
+use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
+use crate::extension::{self, Arguments, Extensions, Planned, Startup};
+use crate::harness::Harness;
 use crate::listener::{BoxFuture, ListenerDef};
-use crate::listener_container::{ContainerSet, DeliveryObserver};
+use crate::listener_container::ContainerSet;
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 
@@ -68,10 +69,8 @@ pub struct ApplicationBuilder {
     /// field.
     added_listeners: Vec<ListenerDef>,
     clock: Clock,
-    /// Overrides the URL of every configured connection factory.
-    url: Option<String>,
-    observer: Option<Arc<dyn DeliveryObserver>>,
-    cluster: Option<Arc<dyn embedded::Cluster>>,
+    harness: Option<Harness>,
+    extension_arguments: Arguments,
     hooks: StartupHooks,
 }
 
@@ -97,18 +96,17 @@ impl ApplicationBuilder {
             listeners: None,
             added_listeners: Vec::new(),
             clock: Clock::system(),
-            url: None,
-            observer: None,
-            cluster: None,
+            harness: None,
+            extension_arguments: Arguments::default(),
             hooks: StartupHooks::default(),
         }
     }
 
-    /// Supplies the member that `[broker.replication]` configures.
-    #[cfg(feature = "embedded")]
+    /// Supplies a value that an extension looks up by its type.
     #[doc(hidden)]
-    pub fn cluster(self, cluster: Arc<dyn embedded::Cluster>) -> Self {
-        Self { cluster: Some(cluster), ..self }
+    pub fn extension_argument(mut self, argument: impl Any + Send + Sync) -> Self {
+        self.extension_arguments.0.push(Arc::new(argument));
+        self
     }
 
     /// Sets a configuration key. The value overrides the configuration file and environment variables.
@@ -205,16 +203,6 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Marks all beans registered so far as test fakes. A fake replaces the matching bean that the
-    /// configuration defines.
-    #[cfg(feature = "testing")]
-    pub(crate) fn treat_beans_as_fakes(mut self) -> Self {
-        for bean in &mut self.beans {
-            bean.is_fake = true;
-        }
-        self
-    }
-
     /// Registers a connection factory that templates and containers can reference by name.
     pub fn connection_factory(mut self, name: &str, factory: ConnectionFactory) -> Self {
         self.factories.push((name.to_owned(), factory));
@@ -267,19 +255,18 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Makes every configured connection factory connect to `url`. Each factory keeps the query options of
-    /// its original URL.
-    #[cfg(feature = "testing")]
-    pub(crate) fn connected_to(mut self, url: String) -> Self {
-        self.url = Some(url);
+    /// See [`Harness::attach`].
+    pub(crate) fn with_harness(mut self, harness: Harness) -> Self {
+        for bean in &mut self.beans {
+            bean.is_fake = true;
+        }
+        self.harness = Some(harness);
         self
     }
 
-    /// Sets the observer that every listener container notifies of its deliveries.
-    #[cfg(feature = "testing")]
-    pub(crate) fn observed_by(mut self, observer: Arc<dyn DeliveryObserver>) -> Self {
-        self.observer = Some(observer);
-        self
+    /// Returns the URL that replaces those of the configured connection factories under the test kit.
+    fn test_url(&self) -> Option<&str> {
+        self.harness.as_ref().map(|harness| harness.url.as_str())
     }
 
     /// Validates the application without creating beans or connections. Returns the effective configuration,
@@ -368,40 +355,24 @@ impl ApplicationBuilder {
             _ = writeln!(std::io::stdout(), "{}", report?);
             return Err(Error::CheckOnly);
         }
-        let (mut configuration, plan) = self.plan()?;
+        let (configuration, plan) = self.plan()?;
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
         for notice in &plan.notices {
             notice.log();
         }
-        if self.url.is_some() {
-            // Tests run in parallel, so the test kit must not bind the configured port.
-            configuration.management.listen = None;
-        }
-        let monitor = Monitor::start(&configuration.management)?;
+        let monitor = Monitor::start(&configuration.management);
         let connection_factories =
             plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
-        let broker = match &configuration.broker {
-            Some(table) if self.url.is_none() => {
-                let standby = Standby { health: monitor.health(), entered: standby_entered };
-                let document = self.document.with_listeners(&self.selected_listeners());
-                Some(
-                    embedded::EmbeddedBroker::start(
-                        table,
-                        self.clock.clone(),
-                        &standby,
-                        self.cluster.as_ref(),
-                        document,
-                        self.listener_ids(),
-                    )
-                    .await?,
-                )
+        let (extensions, local_name) = match self.test_url() {
+            // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
+            Some(url) => (Extensions::default(), factories::vm_name(url).map(str::to_owned)),
+            None => {
+                let extensions = self.start_extensions(&configuration, &monitor, &standby_entered).await?;
+                (extensions, configuration.local_provider.map(|provider| provider.name))
             }
-            _ => None,
         };
-        let embedded = configuration.broker.as_ref().filter(|_| broker.is_some()).map(|table| &*table.name);
-        let embedded_name = self.url.as_deref().and_then(factories::vm_name).or(embedded);
 
         let Plan { factories, beans, mut listeners, .. } = plan;
         let close_timeout = longest_shutdown_timeout(&listeners);
@@ -420,8 +391,8 @@ impl ApplicationBuilder {
             factories,
             beans: Arc::clone(&beans),
             clock: self.clock.clone(),
-            observer: self.observer.clone(),
-            embedded_name: embedded_name.map(str::to_owned),
+            observer: self.harness.as_ref().map(|harness| Arc::clone(&harness.observer)),
+            local_name,
             started: CancellationToken::new(),
             jobs: JobTasks::default(),
         });
@@ -443,13 +414,10 @@ impl ApplicationBuilder {
             listeners,
             beans,
             destinations: configuration.destinations,
-            broker,
+            extensions,
             monitor,
             signals: None,
         };
-        if app.listeners.is_empty() && !app.is_standalone_broker() {
-            tracing::info!("no message listeners are registered");
-        }
         app.monitor.set_running(Components {
             listeners: app.listener_registry(),
             factories: connection_factories,
@@ -461,22 +429,29 @@ impl ApplicationBuilder {
                 .collect(),
             #[cfg(feature = "sql")]
             saga_stores: app.beans.all().collect(),
-            #[cfg(feature = "embedded")]
-            broker: app.broker().ok().cloned(),
-            #[cfg(feature = "bridge")]
-            bridges: app.broker.as_ref().map(|broker| broker.bridges.statuses()).unwrap_or_default(),
-            #[cfg(feature = "discovery")]
-            discovered_bridges: app
-                .broker
-                .as_ref()
-                .map(|broker| Arc::clone(&broker.discovery.bridges))
-                .unwrap_or_default(),
         });
-        #[cfg(feature = "admin")]
-        if let Some(admin) = app.broker.as_ref().and_then(|broker| broker.admin.as_ref()) {
-            admin.attach(app.listener_registry(), app.health());
+        for extension in &app.extensions.0 {
+            extension.application_started(&app);
         }
         Ok(app)
+    }
+
+    async fn start_extensions(
+        &self,
+        configuration: &Configuration,
+        monitor: &Monitor,
+        standby: &CancellationToken,
+    ) -> Result<Extensions, Error> {
+        let startup = Startup {
+            configuration,
+            document: &self.document.with_listeners(&self.selected_listeners()),
+            listener_ids: &self.listener_ids(),
+            arguments: &self.extension_arguments,
+            clock: &self.clock,
+            health: &monitor.health(),
+            standby,
+        };
+        Extensions::start(&startup).await
     }
 
     /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the
@@ -520,8 +495,8 @@ impl ApplicationBuilder {
         let mut document = self.document.with_listeners(listeners);
         let mut default_database = None;
         if self.needs_saga_database() {
-            let broker = document.read_partial(&self.listener_ids()).0.broker;
-            let directory = broker.and_then(|broker| broker.data_directory).map(|directory| directory.value);
+            let provider = document.read_partial(&self.listener_ids()).0.local_provider;
+            let directory = provider.and_then(|provider| provider.data_directory);
             let url = defaults::saga_database_url(&directory.unwrap_or_default());
             document.set(defaults::SAGA_DATABASE_KEY, url.clone());
             default_database = Some(ConfigNotice::DefaultSagaDatabase { url });
@@ -531,19 +506,21 @@ impl ApplicationBuilder {
         let inputs = PlanInputs {
             factories: &self.factories,
             beans: &self.beans,
-            url: self.url.as_deref(),
+            url: self.test_url(),
             listeners,
             clock: &self.clock,
         };
-        let is_in_memory = defaults::add_broker(&mut configuration, &inputs);
+        let is_in_memory = defaults::add_provider(&mut configuration, &inputs, &mut all_errors);
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         plan.notices.extend(is_in_memory.then_some(ConfigNotice::InMemoryBroker));
         plan.notices.extend(default_database);
-        if self.url.is_none() {
-            factories::check_reachable(&configuration, &plan.factories, &mut problems);
-        }
-        if let Some(table) = &configuration.broker {
-            embedded::EmbeddedBroker::check(table, self.cluster.as_deref(), &mut problems);
+        let planned = Planned {
+            configuration: &configuration,
+            factories: if self.harness.is_some() { &[] } else { &plan.factories },
+            arguments: &self.extension_arguments,
+        };
+        for extension in extension::linked() {
+            extension.check(&planned, &mut problems);
         }
         Monitor::check(&configuration.management, &mut problems);
         all_errors.add_later(problems);

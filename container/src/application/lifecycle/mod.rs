@@ -21,11 +21,12 @@ use futures_core::future::BoxFuture;
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
 pub use run::{ShutdownSignal, termination_signal};
+pub use signals::Signals;
 
-use super::embedded::EmbeddedBroker;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
+use crate::extension::{Extensions, RunningExtension};
 use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
 use crate::observability::{Health, Monitor};
 
@@ -52,17 +53,17 @@ use crate::observability::{Health, Monitor};
 pub struct Application {
     #[cfg(feature = "sql")]
     publishers: publishers::Publishers,
-    // Field order is drop order: listeners, then the beans they use, then the broker.
+    // Field order is drop order: listeners, then the beans they use, then the extensions.
     containers: ContainerSet,
     launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
     beans: Arc<Beans>,
     destinations: Destinations,
-    broker: Option<EmbeddedBroker>,
+    extensions: Extensions,
     monitor: Monitor,
     /// The signal handlers that were installed while the broker was a standby, if any. They are kept so that
     /// a signal is not lost if it arrives while the broker is becoming the master.
-    signals: Option<signals::Signals>,
+    signals: Option<Signals>,
 }
 
 impl Application {
@@ -220,29 +221,11 @@ impl Application {
         &self.listeners
     }
 
-    /// Returns the embedded broker, for admin operations such as
-    /// `app.broker()?.queue("DLQ.orders")?.retry(all).await?`.
-    ///
-    /// # Errors
-    /// Returns [`Error::NoBroker`] if the application has no embedded broker.
-    #[cfg(feature = "embedded")]
-    pub fn broker(&self) -> Result<&corriere_broker::Broker, Error> {
-        self.broker.as_ref().map(|embedded| &embedded.broker).ok_or(Error::NoBroker)
-    }
-
-    /// Returns the URLs the embedded broker listens on, such as `tcp://127.0.0.1:61616`. Port 0 is replaced
-    /// by the assigned port. The list is empty if `broker.listen` is not set.
+    /// Returns the extension of type `T`, if it has started.
+    #[doc(hidden)]
     #[must_use]
-    pub fn listen_urls(&self) -> Vec<String> {
-        self.broker.as_ref().map(EmbeddedBroker::listen_urls).unwrap_or_default()
-    }
-
-    /// Returns the URL of the web console and admin API, or `None` if `broker.admin` is unset or `"off"`. A
-    /// configured port of 0 is replaced by the actual port.
-    #[cfg(feature = "admin")]
-    #[must_use]
-    pub fn admin_url(&self) -> Option<String> {
-        Some(self.broker.as_ref()?.admin.as_ref()?.server.url().to_owned())
+    pub fn extension<T: RunningExtension>(&self) -> Option<&T> {
+        self.extensions.get()
     }
 
     /// Returns all listener containers.
@@ -255,13 +238,6 @@ impl Application {
     #[must_use]
     pub fn health(&self) -> Health {
         self.monitor.health()
-    }
-
-    /// Returns the URL of the management endpoint, or `None` if `management.listen` is not set. If port 0 was
-    /// configured, the URL contains the port that the OS assigned.
-    #[must_use]
-    pub fn management_url(&self) -> Option<String> {
-        self.monitor.address().map(|address| format!("http://{address}"))
     }
 
     /// Shuts the application down gracefully:
@@ -306,18 +282,12 @@ impl Application {
             .for_each(ListenerContainer::close);
     }
 
-    /// Returns whether the process only serves remote clients, in which case its log mentions no application.
-    fn is_standalone_broker(&self) -> bool {
-        self.listeners.is_empty() && !self.listen_urls().is_empty()
-    }
-
     /// Boxing compiles the shutdown code here, instead of in every crate that awaits it.
     fn finish_stop_boxed(self) -> BoxFuture<'static, StopReport> {
         Box::pin(self.finish_stop())
     }
 
     async fn finish_stop(self) -> StopReport {
-        let is_standalone_broker = self.is_standalone_broker();
         let mut report = StopReport::default();
         let mut containers = self.containers();
         containers.sort_by_key(|container| Reverse(container.phase()));
@@ -343,15 +313,11 @@ impl Application {
                 ),
             }
         }
-        let Self { containers, launcher, listeners, beans, broker, monitor, .. } = self;
+        let Self { containers, launcher, listeners, beans, extensions, monitor, .. } = self;
         drop((containers, launcher, listeners, beans));
-        if let Some(broker) = broker {
-            broker.stop().await;
-        }
-        monitor.stop().await;
-        if !is_standalone_broker {
-            tracing::info!("application stopped");
-        }
+        extensions.stop().await;
+        drop(monitor);
+        tracing::info!("application stopped");
         report
     }
 }
@@ -363,30 +329,34 @@ fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
     longest.unwrap_or_else(|| ListenerContainerConfig::default().shutdown_timeout)
 }
 
-#[cfg(all(test, feature = "embedded"))]
+#[cfg(test)]
 mod tests {
-    use std::io;
+    use std::convert::Infallible;
 
-    use corriere_broker::{Broker, BrokerConfig};
-    use corriere_core::{Clock, ConnectionFactory};
-    use corriere_journal::{JournalOptions, JournalStore};
-    use corriere_store::fs::{Fault, Operation, SimFileSystem};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::application::embedded::FailureWatch;
 
-    const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+    #[derive(Debug, Default)]
+    struct FailsWhileStopping(CancellationToken);
 
-    /// Creates an application with an embedded broker and no listeners. The broker's store uses a simulated
-    /// file system, so that tests can inject disk faults.
-    fn application(name: &str) -> (Application, JmsTemplate, SimFileSystem) {
-        let files = SimFileSystem::new();
-        let mut options = JournalOptions::new("/data");
-        options.max_file_length = 64 << 10;
-        let store = JournalStore::open(Arc::new(files.clone()), options).expect("store should open");
-        let broker = Broker::start(name, BrokerConfig::default(), Arc::new(store), Clock::system());
-        let broker = broker.expect("broker should start");
-        let factory = ConnectionFactory::from_url(&format!("vm://{name}")).expect("valid URL");
+    #[async_trait::async_trait]
+    impl RunningExtension for FailsWhileStopping {
+        fn failure(&self) -> BoxFuture<'static, Error> {
+            let failed = self.0.clone();
+            Box::pin(async move {
+                failed.cancelled().await;
+                Error::Extension("the last fsync failed".into())
+            })
+        }
+
+        async fn stop(self: Box<Self>) {
+            self.0.cancel();
+        }
+    }
+
+    #[tokio::test]
+    async fn failure_of_an_extension_during_shutdown_is_reported() {
         let app = Application {
             #[cfg(feature = "sql")]
             publishers: publishers::Publishers::default(),
@@ -395,62 +365,11 @@ mod tests {
             listeners: Vec::new(),
             beans: Arc::default(),
             destinations: Destinations::default(),
-            broker: Some(EmbeddedBroker::new(broker)),
+            extensions: Extensions(vec![Box::new(FailsWhileStopping::default())]),
             monitor: Monitor::default(),
             signals: None,
         };
-        (app, JmsTemplate::builder(factory).build().expect("valid template"), files)
-    }
-
-    #[tokio::test]
-    async fn disk_failure_stops_the_application_with_an_error() {
-        let (app, template, files) = application("failing-disk");
-        template.convert_and_send_to("work", "kept").await.unwrap();
-        let mut run = Box::pin(app.run_until_shutdown());
-        assert!(
-            tokio::time::timeout(Duration::from_millis(20), &mut run).await.is_err(),
-            "application stopped before the fault was injected"
-        );
-        files.fail(Fault {
-            operation: Operation::SyncData,
-            nth: 1,
-            error: io::ErrorKind::Other,
-            persistent: true,
-        });
-        template.convert_and_send_to("work", "lost").await.unwrap_err();
-        let result = tokio::time::timeout(TEST_TIMEOUT, run).await.unwrap();
-        assert!(matches!(result, Err(Error::BrokerFailed(_))), "{result:?}");
-        let text = result.unwrap_err().to_string();
-        assert!(
-            text.starts_with("the embedded broker failed: ") && text.contains("/data/journal/"),
-            "{text}"
-        );
-    }
-
-    #[tokio::test]
-    async fn disk_failure_during_shutdown_is_reported() {
-        let (app, template, files) = application("failing-late");
-        template.convert_and_send_to("work", "kept").await.unwrap();
-        let failure = FailureWatch::new(app.broker.as_ref());
-        files.fail(Fault {
-            operation: Operation::SyncData,
-            nth: 1,
-            error: io::ErrorKind::Other,
-            persistent: true,
-        });
-        template.convert_and_send_to("work", "lost").await.unwrap_err();
-        app.stop().await;
-        assert!(matches!(failure.into_result().await, Err(Error::BrokerFailed(_))));
-    }
-
-    #[tokio::test]
-    async fn graceful_stop_succeeds_and_releases_store() {
-        let (app, template, files) = application("stopping");
-        template.convert_and_send_to("work", "kept").await.unwrap();
-        let failure = FailureWatch::new(app.broker.as_ref());
-        app.stop().await;
-        assert!(failure.into_result().await.is_ok());
-        // The directory lock is released even though a broker handle still exists.
-        JournalStore::open(Arc::new(files), JournalOptions::new("/data")).unwrap();
+        let error = app.run_with(|_| async { Ok::<(), Infallible>(()) }).await.unwrap_err();
+        assert_eq!(error.to_string(), "the last fsync failed");
     }
 }

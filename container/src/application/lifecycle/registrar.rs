@@ -101,8 +101,8 @@ pub(super) struct Launcher {
     pub(super) beans: Arc<Beans>,
     pub(super) clock: Clock,
     pub(super) observer: Option<Arc<dyn DeliveryObserver>>,
-    /// The name of the application's embedded broker, if it has one.
-    pub(super) embedded_name: Option<String>,
+    /// The name of the provider that runs inside the application, if it has one.
+    pub(super) local_name: Option<String>,
     /// Cancelled when the first listeners have subscribed. No handler runs earlier.
     pub(super) started: CancellationToken,
     pub(super) jobs: JobTasks,
@@ -151,7 +151,7 @@ impl Launcher {
     /// Waits until the listener has subscribed to the embedded broker, or has tried a remote one.
     async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
         let broker = vm_name(container.settings().factory.url());
-        if broker.is_none() || broker != self.embedded_name.as_deref() {
+        if broker.is_none() || broker != self.local_name.as_deref() {
             return wait_for_remote_subscription(container).await;
         }
         tokio::select! {

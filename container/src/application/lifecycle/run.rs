@@ -2,15 +2,16 @@
 
 use std::convert::Infallible;
 use std::error::Error as StdError;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
+use futures_util::future::maybe_done;
 use tokio::sync::oneshot;
 
 use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
 use crate::application::Error;
-use crate::application::embedded::FailureWatch;
 
 /// A future that completes when the service passed to [`Application::run_with`] must begin to shut down.
 #[derive(Debug)]
@@ -63,7 +64,7 @@ impl Application {
     /// # Errors
     /// - [`Error::Signals`] if the signal handlers cannot be installed.
     /// - [`Error::Interrupted`] if a second signal aborts the shutdown.
-    /// - [`Error::BrokerFailed`] if the embedded broker fails.
+    /// - [`Error::Extension`] if the embedded broker fails.
     pub async fn run_until_shutdown(self) -> Result<(), Error> {
         self.run_with(|shutdown| async {
             shutdown.await;
@@ -106,16 +107,18 @@ impl Application {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
-        let subject = if self.is_standalone_broker() { "broker" } else { "application" };
+        if self.listeners.is_empty() {
+            tracing::info!("no message listeners are registered");
+        }
         // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
-        tracing::info!("{subject} is running until it receives Ctrl-C or SIGTERM");
-        let mut failure = FailureWatch::new(self.broker.as_ref());
+        tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
+        let mut failure = pin!(maybe_done(self.extensions.failure()));
         let (running, shutdown) = oneshot::channel();
         let mut service = Box::pin(service(ShutdownSignal(shutdown)).into_future());
         let mut result = None;
         tokio::select! {
-            signal = signals.next() => tracing::info!("received {signal}; stopping the {subject}"),
-            () = failure.wait() => tracing::error!("the broker failed; shutting down"),
+            signal = signals.next() => tracing::info!("received {signal}; stopping the application"),
+            () = &mut failure => tracing::error!("the broker failed; shutting down"),
             returned = &mut service => result = Some(returned),
         }
         self.monitor.set_stopping();
@@ -132,7 +135,11 @@ impl Application {
                 }),
             };
             self.stop().await;
-            failure.into_result().await?;
+            // An extension can also fail while it stops.
+            failure.as_mut().now_or_never();
+            if let Some(error) = failure.take_output() {
+                return Err(error);
+            }
             result.map_err(|error| Error::Service(error.into()))
         };
         tokio::select! {

@@ -34,7 +34,7 @@ impl Requests {
 /// Listens for Ctrl-C and SIGTERM.
 #[cfg(unix)]
 #[derive(Debug)]
-pub(super) struct Signals {
+pub struct Signals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
     requests: Requests,
@@ -46,7 +46,7 @@ impl Signals {
     const TERMINATE: &str = "SIGTERM";
 
     /// Installs handlers for SIGINT and SIGTERM, so that these signals no longer kill the process.
-    pub(super) fn listen() -> Result<Self, Error> {
+    pub fn listen() -> Result<Self, Error> {
         use tokio::signal::unix::{SignalKind, signal};
 
         Ok(Self {
@@ -60,7 +60,7 @@ impl Signals {
 /// Listens for Ctrl-C and for Ctrl-Break, which is what a parent process can send to one child.
 #[cfg(windows)]
 #[derive(Debug)]
-pub(super) struct Signals {
+pub struct Signals {
     interrupt: tokio::signal::windows::CtrlC,
     terminate: tokio::signal::windows::CtrlBreak,
     requests: Requests,
@@ -72,7 +72,7 @@ impl Signals {
     const TERMINATE: &str = "Ctrl-Break";
 
     /// Installs handlers for both events, so that they no longer kill the process.
-    pub(super) fn listen() -> Result<Self, Error> {
+    pub fn listen() -> Result<Self, Error> {
         Ok(Self {
             interrupt: tokio::signal::windows::ctrl_c().map_err(Error::Signals)?,
             terminate: tokio::signal::windows::ctrl_break().map_err(Error::Signals)?,
@@ -83,7 +83,7 @@ impl Signals {
 
 impl Signals {
     /// Waits for the next non-duplicate signal and returns its name. Cancel safe.
-    pub(super) async fn next(&mut self) -> &'static str {
+    pub async fn next(&mut self) -> &'static str {
         loop {
             let signal = tokio::select! {
                 _ = self.interrupt.recv() => Self::INTERRUPT,

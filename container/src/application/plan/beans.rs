@@ -179,8 +179,8 @@ impl BeanPlan {
         let definition = factory.map(|factory| super::data_source::define(name, table, factory, inputs));
         #[cfg(not(feature = "sql"))]
         let definition = factory.map(|_| {
-            let reason =
-                "a data source requires the Cargo feature `postgres`, `mysql` or `sqlite` of `corriere`";
+            let feature = corriere_core::cargo_feature::of_database_url(&table.url.value.0);
+            let reason = format!("this data source {}", corriere_core::cargo_feature::required(feature));
             Err(BeanBuildError::Constructor(reason.into()))
         });
         match definition {

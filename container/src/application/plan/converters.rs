@@ -102,6 +102,9 @@ pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
     Some(ConfigError::Value {
         location: named.location.clone(),
         found: format!("\"{}\"", named.value),
-        expected: format!("a converter that is compiled in; enable the `{feature}` feature of `corriere`"),
+        expected: format!(
+            "a converter that is compiled in; this one {}",
+            corriere_core::cargo_feature::required(feature)
+        ),
     })
 }

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use corriere_core::cargo_feature;
 use corriere_templates::{JmsTemplate, JsonConverter};
 
 use super::beans::{PlannedConverter, PlannedTemplate};
 use super::{PlanInputs, Planner};
 use crate::beans::BeanRequest;
-use crate::config::{Configuration, DEFAULT_TEMPLATE, EmbeddedBrokerConfig, Location};
+use crate::config::{ConfigError, ConfigErrors, Configuration, DEFAULT_TEMPLATE, Location};
+use crate::extension;
 
 /// The URL of the data source that an application gets if it has sagas but no data source.
 pub(crate) const SAGA_DATABASE_KEY: &str = "data_sources.sagas.url";
@@ -20,22 +21,33 @@ pub(crate) fn saga_database_url(directory: &Path) -> String {
     format!("sqlite:{}", path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"))
 }
 
-/// Adds an in-memory broker if the application has neither a broker nor a connection factory. Returns whether
-/// the broker was added.
-pub(in crate::application) fn add_broker(configuration: &mut Configuration, inputs: &PlanInputs<'_>) -> bool {
-    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
-    let is_needed = cfg!(feature = "embedded")
-        && configuration.broker.is_none()
-        && configuration.connection_factories.names().next().is_none()
+/// Lets the extensions add a provider if the application has neither one nor a connection factory. Returns whether one was
+/// added.
+pub(in crate::application) fn add_provider(
+    configuration: &mut Configuration,
+    inputs: &PlanInputs<'_>,
+    problems: &mut ConfigErrors,
+) -> bool {
+    let is_needed = configuration.local_provider.is_none()
+        && configuration.connection_factories.is_empty()
         && inputs.factories.is_empty()
         && inputs.url.is_none();
-    if is_needed {
-        // A unique name lets several applications run in one process, as they do in parallel tests.
-        let mut broker = EmbeddedBrokerConfig::default();
-        broker.name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
-        configuration.broker = Some(broker);
+    if !is_needed {
+        return false;
     }
-    is_needed
+    for extension in extension::linked() {
+        extension.add_default_provider(configuration);
+    }
+    if configuration.local_provider.is_none() {
+        problems.push(ConfigError::Missing {
+            location: Location::in_code("connection_factories.default.url"),
+            expected: format!(
+                "the URL of a broker, because the embedded one {}",
+                cargo_feature::required("embedded")
+            ),
+        });
+    }
+    configuration.local_provider.is_some()
 }
 
 impl Planner<'_> {

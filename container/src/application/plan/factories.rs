@@ -5,7 +5,7 @@ use std::fmt;
 
 use corriere_core::broker_url::{partition_options, split_options};
 use corriere_core::error::UrlError;
-use corriere_core::provider::{ProviderScheme, provider_for};
+use corriere_core::provider::{ProviderScheme, missing_feature, provider_for};
 use corriere_core::url_option::UrlOptionError;
 use corriere_core::{ConnectionFactory, Error};
 
@@ -14,13 +14,17 @@ use crate::config::{
     ConfigError, ConfigErrors, Configuration, ConnectionFactoryConfig, EffectiveConfig, Location, MASK,
     Preset, Setting, mask_passwords, unknown_name,
 };
+use crate::harness::TEST_SCHEME;
 
+/// A connection factory of the application.
 #[derive(Clone, Debug)]
-pub(crate) struct NamedFactory {
-    pub(crate) name: String,
-    pub(crate) factory: ConnectionFactory,
+pub struct NamedFactory {
+    /// The bean name.
+    pub name: String,
+    /// The factory itself.
+    pub factory: ConnectionFactory,
     /// Where the factory's URL is set in the configuration. `None` if the factory was registered in code.
-    pub(crate) location: Option<Location>,
+    pub location: Option<Location>,
 }
 
 impl NamedFactory {
@@ -76,6 +80,12 @@ pub(crate) fn factories(
     inputs: &PlanInputs<'_>,
     problems: &mut ConfigErrors,
 ) -> Vec<NamedFactory> {
+    for (name, factory) in inputs.factories {
+        let location = Location::in_code(format!("connection_factories.{name}"));
+        if let Err(error) = factory.broker_urls().iter().try_for_each(|url| check_linked(url, &location)) {
+            problems.push(error);
+        }
+    }
     let provided = inputs.factories.iter().cloned();
     let mut factories: Vec<_> =
         provided.map(|(name, factory)| NamedFactory { name, factory, location: None }).collect();
@@ -86,6 +96,12 @@ pub(crate) fn factories(
                 found: "empty".to_owned(),
                 expected: "a broker URL such as \"vm://local\"".to_owned(),
             });
+            continue;
+        }
+        if inputs.url.is_none()
+            && let Err(error) = check_linked(&table.url.value, &table.url.location)
+        {
+            problems.push(error);
             continue;
         }
         let url = &table.url_with_options();
@@ -125,7 +141,7 @@ pub(crate) fn factories(
     }
     if inputs.factories.is_empty() && configuration.connection_factories.names().next().is_none() {
         // If no factory is defined, add a default one that connects to the embedded broker.
-        let broker = configuration.broker.as_ref().map(|broker| format!("vm://{}", broker.name));
+        let broker = configuration.local_provider.as_ref().map(|broker| format!("vm://{}", broker.name));
         let url = inputs.url.map(str::to_owned).or(broker);
         match url.map(|url| ConnectionFactory::from_url(&with_preset(&url, configuration))) {
             Some(Ok(factory)) => {
@@ -178,8 +194,9 @@ fn without_option(url: &str, name: &str) -> Option<String> {
 
 /// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
 /// because the broker may not have started yet.
-pub(crate) fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
+pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
     let Some((scheme, target)) = url.split_once(':') else { return Ok(()) };
+    check_linked(url, location)?;
     let scheme = scheme.to_lowercase();
     let mut schemes: Vec<_> =
         inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();
@@ -198,6 +215,16 @@ pub(crate) fn check_address(url: &str, location: &Location) -> Result<(), Config
             source: Box::new(source.into()),
         })
     })
+}
+
+/// Names the Cargo feature that `url` needs, if the program was built without it.
+fn check_linked(url: &str, location: &Location) -> Result<(), ConfigError> {
+    let scheme = url.split(':').next().unwrap_or_default().to_lowercase();
+    // A peer finds the others by discovery.
+    match missing_feature(if scheme == "peer" { "discovery" } else { &scheme }) {
+        Some(reason) => Err(ConfigError::Invalid { location: location.narrow_to(&scheme), reason }),
+        None => Ok(()),
+    }
 }
 
 /// Returns the name of the URL option that caused `error`.
@@ -226,7 +253,7 @@ fn with_preset<'a>(url: &'a str, configuration: &Configuration) -> Cow<'a, str> 
 /// Returns the embedded broker's preset if `address` points at that broker.
 fn preset_of(address: &str, configuration: &Configuration) -> Option<Preset> {
     let embedded =
-        configuration.broker.as_ref().filter(|broker| vm_name(address) == Some(broker.name.as_str()));
+        configuration.local_provider.as_ref().filter(|broker| vm_name(address) == Some(broker.name.as_str()));
     embedded.and_then(|broker| broker.preset)
 }
 
@@ -238,44 +265,11 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
 
-/// The URL scheme that the test harness uses. It behaves like `vm:`, but supports fault injection.
-pub(crate) const TEST_SCHEME: &str = "test";
-
 /// Returns the broker name of a `vm:` URL.
-pub(crate) fn vm_name(url: &str) -> Option<&str> {
+#[must_use]
+pub fn vm_name(url: &str) -> Option<&str> {
     let (scheme, name) = url.split_once(':')?;
     (scheme.eq_ignore_ascii_case("vm") || scheme == TEST_SCHEME).then(|| name.trim_matches('/'))
-}
-
-/// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker. Listeners
-/// that use such a URL would wait forever to connect.
-#[cfg(feature = "embedded")]
-pub(crate) fn check_reachable(
-    configuration: &Configuration,
-    factories: &[NamedFactory],
-    problems: &mut ConfigErrors,
-) {
-    let mut running = corriere_broker::Broker::running();
-    running.extend(configuration.broker.as_ref().map(|broker| broker.name.clone()));
-    for NamedFactory { name, factory, location } in factories {
-        if let Some(broker) = vm_name(factory.url())
-            && !running.iter().any(|running| running == broker)
-        {
-            let key = || Location::in_code(format!("connection_factories.{name}"));
-            let location = location.clone().unwrap_or_else(key);
-            let named = Setting { value: broker.to_owned(), location };
-            problems.push(unknown_name("local broker", &named, running.clone()));
-        }
-    }
-}
-
-/// Does nothing: there are no in-process brokers without the `embedded` feature.
-#[cfg(not(feature = "embedded"))]
-pub(crate) fn check_reachable(
-    _configuration: &Configuration,
-    _factories: &[NamedFactory],
-    _problems: &mut ConfigErrors,
-) {
 }
 
 /// Describes a URL error without quoting the URL, which may be secret.

@@ -17,7 +17,7 @@ mod notice;
 mod sagas;
 mod send_chain;
 mod subscriptions;
-#[cfg(all(test, feature = "embedded"))]
+#[cfg(test)]
 mod tests;
 mod type_names;
 

@@ -14,8 +14,8 @@ impl Planner<'_> {
         if let Some(from_url) = settings.factory.redelivery() {
             policy = policy.or(from_url);
         }
-        if let Some(broker) = &self.configuration.broker {
-            policy = policy.or(&broker.redelivery.clone().into());
+        if let Some(provider) = &self.configuration.local_provider {
+            policy = policy.or(&provider.redelivery.clone().into());
         }
         policy
     }
@@ -45,8 +45,7 @@ impl Planner<'_> {
 
     /// Warns about each listener that keeps durable state, but misses what is published while it is down.
     pub(super) fn check_inbox_subscriptions(&mut self, listeners: &[PlannedListener]) {
-        let broker = self.configuration.broker.as_ref();
-        let has_store = broker.is_some_and(|it| it.data_directory.is_some() || it.store.url.is_some());
+        let has_store = self.configuration.local_provider.as_ref().is_some_and(|it| it.is_persistent);
         for PlannedListener { listener, settings, .. } in listeners {
             let is_persistent = has_store || super::factories::vm_name(settings.factory.url()).is_none();
             let is_volatile = settings.destination.is_topic() && !settings.subscription.is_durable();

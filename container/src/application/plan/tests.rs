@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
+use corriere_broker_host::config::EmbeddedBrokerConfig;
+use corriere_broker_host::{broker_settings, journal_options};
 use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
 use corriere_journal::JournalOptions;
 
 use super::*;
-use crate::application::embedded::{journal_options, settings as broker_settings};
-use crate::config::{Document, EmbeddedBrokerConfig};
+use crate::config::Document;
 
 fn on_order() -> ListenerDef {
     ListenerDef::new("on_order", async || {}).queue("orders")
@@ -31,7 +32,7 @@ fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), S
 fn effective_settings(text: &str) -> String {
     let (configuration, plan) = plan_of(text, on_order()).unwrap_or_else(|error| panic!("{text}{error}"));
     let mut effective_settings = Vec::new();
-    let mut broker = configuration.broker.expect("broker is configured");
+    let mut broker = EmbeddedBrokerConfig::of(&configuration).expect("broker is configured");
     // The archive directory is ignored unless archiving is enabled.
     let archives = std::mem::replace(&mut broker.store.archive_data_logs, true);
     effective_settings.push(format!(
@@ -42,7 +43,7 @@ fn effective_settings(text: &str) -> String {
     ));
     effective_settings.push(broker.network.allow_anonymous.to_string());
     let network = broker.network.clone();
-    let quotas = network.quotas.map(|it| it.value.limits).unwrap_or_default();
+    let quotas = network.quotas.map(|it| it.value.quotas().limits).unwrap_or_default();
     let limits =
         corriere_core::quota::Resource::ALL.map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
     let (oidc, ldap) = (network.login.oidc.map(|it| it.value), network.login.ldap.map(|it| it.value));

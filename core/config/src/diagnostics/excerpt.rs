@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn excerpt_underlines_the_given_span() {
         assert_eq!(
-            excerpt("[broker]\nname = \"a b\"\n", "\"a b\""),
-            "\n    2 | name = \"a b\"\n      |        ^^^^^"
+            excerpt("[beans.a]\ntype = \"a b\"\n", "\"a b\""),
+            "\n    2 | type = \"a b\"\n      |        ^^^^^"
         );
         assert_eq!(excerpt("[broker]", "[broker]"), "\n    1 | [broker]\n      | ^^^^^^^^");
         assert_eq!(excerpt("a = [\n1]\n", "[\n1]"), "\n    1 | a = [\n      |     ^");

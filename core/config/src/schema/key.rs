@@ -20,7 +20,7 @@ pub struct KeySchema {
     /// Whether the field is an `Option`, which stays `None` instead of getting the default.
     pub(crate) is_optional: bool,
     /// Whether an unset value comes from another table instead of from a default.
-    pub(super) is_inherited: bool,
+    pub is_inherited: bool,
     /// A custom description of the valid values, for error messages. If `None`, the description is derived
     /// from `kind`.
     expects: Option<&'static str>,
@@ -29,12 +29,7 @@ pub struct KeySchema {
 
 /// `#[derive(Table)]` calls one of these methods for each option in `#[key(…)]`.
 impl KeySchema {
-    pub(crate) const fn new(
-        name: &'static str,
-        description: &'static str,
-        kind: Kind,
-        is_optional: bool,
-    ) -> Self {
+    pub const fn new(name: &'static str, description: &'static str, kind: Kind, is_optional: bool) -> Self {
         Self {
             name,
             kind,
@@ -49,35 +44,35 @@ impl KeySchema {
         }
     }
 
-    pub(crate) const fn default(self, toml: &'static str) -> Self {
+    pub const fn default(self, toml: &'static str) -> Self {
         Self { default: Some(toml), ..self }
     }
 
-    pub(crate) const fn activemq(self, toml: &'static str) -> Self {
+    pub const fn activemq(self, toml: &'static str) -> Self {
         Self { activemq: Some(toml), ..self }
     }
 
-    pub(crate) const fn equivalent(self, equivalent: &'static str) -> Self {
+    pub const fn equivalent(self, equivalent: &'static str) -> Self {
         Self { equivalent: Some(equivalent), ..self }
     }
 
-    pub(crate) const fn expects(self, expects: &'static str) -> Self {
+    pub const fn expects(self, expects: &'static str) -> Self {
         Self { expects: Some(expects), ..self }
     }
 
-    pub(crate) const fn inherited(self) -> Self {
+    pub const fn inherited(self) -> Self {
         Self { default: None, activemq: None, is_inherited: true, ..self }
     }
 
-    pub(crate) const fn kind(self, kind: Kind) -> Self {
+    pub const fn kind(self, kind: Kind) -> Self {
         Self { kind, ..self }
     }
 
-    pub(crate) const fn refers_to(self, component: &'static str) -> Self {
+    pub const fn refers_to(self, component: &'static str) -> Self {
         self.kind(Kind::Name(component))
     }
 
-    pub(crate) const fn min(self, min: i64) -> Self {
+    pub const fn min(self, min: i64) -> Self {
         self.kind(match self.kind {
             Kind::Integer { max, .. } => Kind::Integer { min, max },
             Kind::Size { max, .. } => Kind::Size { min: min as u64, max },
@@ -85,7 +80,7 @@ impl KeySchema {
         })
     }
 
-    pub(crate) const fn max(self, max: i64) -> Self {
+    pub const fn max(self, max: i64) -> Self {
         self.kind(match self.kind {
             Kind::Integer { min, .. } => Kind::Integer { min, max },
             Kind::Size { min, .. } => Kind::Size { min, max: Some(max as u64) },
@@ -93,18 +88,18 @@ impl KeySchema {
         })
     }
 
-    pub(crate) const fn positive(self) -> Self {
+    pub const fn positive(self) -> Self {
         match self.kind {
             Kind::Duration { .. } => self.kind(Kind::Duration { may_be_zero: false }),
             _ => self.min(1),
         }
     }
 
-    pub(crate) const fn check(self, check: fn(&str) -> bool) -> Self {
+    pub const fn check(self, check: fn(&str) -> bool) -> Self {
         Self { check: Some(check), ..self }
     }
 
-    pub(crate) const fn non_empty(self) -> Self {
+    pub const fn non_empty(self) -> Self {
         self.kind(Kind::Text("a non-empty string")).check(|text| !text.is_empty())
     }
 }
@@ -128,14 +123,14 @@ impl KeySchema {
         }
     }
 
-    pub(crate) fn default_value(&self, has_preset: bool) -> Option<Value> {
+    pub fn default_value(&self, has_preset: bool) -> Option<Value> {
         let text = if has_preset { self.activemq.or(self.default) } else { self.default };
         // A test ensures that all defaults are valid values, and valid as both TOML and JSON.
         serde_json::from_str(text?).ok()
     }
 
     /// Returns whether `value` meets the conditions in `#[key(…)]`.
-    pub(crate) fn admits(&self, value: &Value) -> bool {
+    pub fn admits(&self, value: &Value) -> bool {
         match self.check {
             Some(check) => value::string(value).is_some_and(|text| check(&text)),
             None => self.kind.admits(value),
@@ -250,7 +245,7 @@ impl Kind {
 }
 
 /// Formats a size in the largest binary unit that divides it evenly.
-pub(crate) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     [(30, "GiB"), (20, "MiB"), (10, "KiB")]
         .into_iter()
         .find(|(bits, _)| bytes >= 1 << bits && bytes.trailing_zeros() >= *bits)

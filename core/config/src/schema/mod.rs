@@ -3,18 +3,13 @@
 //!
 //! The schema is used to validate the configuration, and to generate `docs/configuration.schema.json` and the
 //! tables in `docs/configuration.md`. Regenerate both files with
-//! `CONFIG_DOCS=overwrite cargo test -p corriere-config schema`.
+//! `CONFIG_DOCS=overwrite cargo test --test framework schema::`.
 
 mod json;
 mod key;
-#[cfg(test)]
-mod markdown;
-#[cfg(test)]
-mod tests;
 
 pub use json::json_schema;
-pub(crate) use key::size;
-pub use key::{KeySchema, Kind};
+pub use key::{KeySchema, Kind, size};
 use linkme::distributed_slice;
 
 /// The schemas of all top-level tables. Each schema is registered by `#[table(name = "…")]`.
@@ -24,8 +19,9 @@ pub static TABLES: [TableSchema];
 /// A reference that keeps a schema in [`TABLES`]. The GNU linker for Windows discards the elements that nothing
 /// refers to (<https://github.com/dtolnay/linkme/issues/25>), but keeps the registrations of `inventory`.
 #[cfg(all(windows, target_env = "gnu"))]
-pub(crate) struct LinkerRoot {
-    pub(crate) _schema: &'static TableSchema,
+#[derive(Debug)]
+pub struct LinkerRoot {
+    pub _schema: &'static TableSchema,
 }
 
 #[cfg(all(windows, target_env = "gnu"))]
@@ -52,7 +48,7 @@ pub enum Shape {
     Open,
 }
 
-pub(crate) const fn total_length(parts: &[&[KeySchema]]) -> usize {
+pub const fn total_length(parts: &[&[KeySchema]]) -> usize {
     match parts {
         [] => 0,
         [first, rest @ ..] => first.len() + total_length(rest),
@@ -60,7 +56,7 @@ pub(crate) const fn total_length(parts: &[&[KeySchema]]) -> usize {
 }
 
 /// Joins the keys of a table's fields at compile time. `N` is their [`total_length`].
-pub(crate) const fn concat<const N: usize>(mut parts: &[&[KeySchema]]) -> [KeySchema; N] {
+pub const fn concat<const N: usize>(mut parts: &[&[KeySchema]]) -> [KeySchema; N] {
     let (mut keys, mut length) = ([parts[0][0]; N], 0);
     while let [part, rest @ ..] = parts {
         let (_, free) = keys.split_at_mut(length);
@@ -71,7 +67,7 @@ pub(crate) const fn concat<const N: usize>(mut parts: &[&[KeySchema]]) -> [KeySc
 }
 
 /// Marks all `N` keys as inherited at compile time.
-pub(crate) const fn inherited<const N: usize>(keys: &[KeySchema]) -> [KeySchema; N] {
+pub const fn inherited<const N: usize>(keys: &[KeySchema]) -> [KeySchema; N] {
     let (mut keys, mut index) = (concat::<N>(&[keys]), 0);
     while index < N {
         keys[index] = keys[index].inherited();
@@ -81,7 +77,7 @@ pub(crate) const fn inherited<const N: usize>(keys: &[KeySchema]) -> [KeySchema;
 }
 
 /// Returns the names of all top-level tables, sorted so that the result does not depend on link order.
-pub(crate) fn table_names() -> Vec<&'static str> {
+pub fn table_names() -> Vec<&'static str> {
     let mut names: Vec<_> = TABLES.iter().map(|table| table.name).collect();
     names.sort_unstable();
     names

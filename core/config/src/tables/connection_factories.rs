@@ -15,7 +15,8 @@ use crate::table::Table;
 use crate::{ConfigError, Setting};
 
 /// The largest valid prefetch size. The `jms.prefetchPolicy.*` URL options have the same limit.
-pub(super) const MAXIMUM_PREFETCH: i64 = 32_767;
+#[doc(hidden)]
+pub const MAXIMUM_PREFETCH: i64 = 32_767;
 
 /// The URL option that sets all prefetch sizes.
 const ALL_PREFETCH: &str = "jms.prefetchPolicy.all";

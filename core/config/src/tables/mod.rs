@@ -2,59 +2,45 @@
 
 mod application;
 mod beans;
-mod bridges;
-mod broker;
 mod connection_factories;
 mod data_sources;
 mod destinations;
 mod listener_containers;
 mod listener_options;
 mod listeners;
-mod login;
 mod management;
-mod network;
-mod peer;
-mod policies;
 mod queue_or_topic;
-mod quotas;
 mod redelivery;
-mod replication;
-mod routing;
-mod store;
 mod templates;
+
+use std::any::Any;
+use std::path::PathBuf;
+
+use corriere_core::RedeliveryPolicy;
 
 pub use application::ApplicationConfig;
 pub use beans::{BeanConfig, MessageConverterConfig, UserKeys};
-pub use bridges::{BridgeConfig, BridgeDirection};
-pub use broker::EmbeddedBrokerConfig;
-pub use connection_factories::{ClientTlsConfig, ConnectionFactoryConfig, PrefetchConfig};
+pub use connection_factories::{ClientTlsConfig, ConnectionFactoryConfig, MAXIMUM_PREFETCH, PrefetchConfig};
 pub use data_sources::DataSourceConfig;
 pub use listener_containers::{ListenerContainerConfig, ReplyConfig};
 pub use listener_options::{
     BatchSettings, CircuitBreakerSettings, IdempotentSettings, ListenerOptions, RateLimitSettings,
 };
 pub use listeners::ListenerConfig;
-pub use login::{LdapConfig, LoginConfig, OidcConfig};
 pub use management::ManagementConfig;
-pub use network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
-pub use policies::{DeadLetterConfig, FullPolicyConfig, PolicyConfig};
-pub use queue_or_topic::PatternConfig;
-pub use replication::ReplicationConfig;
-pub use routing::{ForwardConfig, VirtualTopicConfig};
-pub use store::StoreConfig;
+pub use queue_or_topic::{ErrorMessages, QueueOrTopic};
 pub use templates::TemplateConfig;
 
 use crate::reader::TableReader;
 use crate::table::Table;
-use crate::{Destinations, Named};
+use crate::{Destinations, Named, Preset, external};
 
 /// A validated, typed configuration.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Configuration {
-    /// The embedded broker's settings from `[broker]`. Without this table, an embedded broker is started only
-    /// when no connection factory is defined.
-    pub broker: Option<EmbeddedBrokerConfig>,
+    /// The provider that runs inside the application, if an external table configures one.
+    pub local_provider: Option<LocalProvider>,
     /// The connection factories defined in `[connection_factories.NAME]` tables.
     pub connection_factories: Named<ConnectionFactoryConfig>,
     /// The databases defined in `[data_sources.NAME]` tables.
@@ -75,12 +61,29 @@ pub struct Configuration {
     pub application: ApplicationConfig,
     /// The health check and metrics settings from `[management]`.
     pub management: ManagementConfig,
+    /// The tables that other crates declare.
+    external: Vec<Box<dyn Any + Send + Sync>>,
+}
+
+/// What the framework must know about a provider that runs inside the application.
+#[derive(Clone, Debug)]
+pub struct LocalProvider {
+    /// The name in its `vm://NAME` URL, which is the default connection factory's.
+    pub name: String,
+    /// The defaults of the connection factories that connect to it.
+    pub preset: Option<Preset>,
+    /// The directory in which the application keeps its files, if it has one.
+    pub data_directory: Option<PathBuf>,
+    /// Whether messages survive a restart.
+    pub is_persistent: bool,
+    /// The policy of a listener that has none of its own.
+    pub redelivery: RedeliveryPolicy,
 }
 
 impl Configuration {
     pub(crate) fn read(root: &TableReader<'_>) -> Self {
         let mut configuration = Self {
-            broker: single(root, "broker"),
+            local_provider: None,
             connection_factories: root.named("connection_factories"),
             data_sources: root.named("data_sources"),
             destinations: destinations::read(root),
@@ -91,9 +94,24 @@ impl Configuration {
             beans: root.named("beans"),
             application: single(root, "application").unwrap_or_default(),
             management: single(root, "management").unwrap_or_default(),
+            external: Vec::new(),
         };
-        peer::expand(&mut configuration, root);
+        for table in external::tables() {
+            (table.read)(&mut configuration, root);
+        }
         configuration
+    }
+
+    /// Returns the external table of type `T`, or `None` if the configuration does not have it.
+    #[must_use]
+    pub fn table<T: Any>(&self) -> Option<&T> {
+        self.external.iter().find_map(|table| table.downcast_ref())
+    }
+
+    /// Stores an external table, in place of any other of its type.
+    pub fn set_table<T: Any + Send + Sync>(&mut self, table: T) {
+        self.external.retain(|other| !other.is::<T>());
+        self.external.push(Box::new(table));
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, DeliverySink, Event, ProviderError};
-use corriere_net::Stream;
+use corriere_socket::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -58,20 +58,6 @@ pub(super) async fn open_link(
     options: &mut ConnectOptions,
 ) -> Result<Link, ProviderError> {
     options.password = options.current_password().await?;
-    let open = async {
-        let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
-        #[cfg(feature = "tls")]
-        if address.is_tls() {
-            return corriere_net::tls::connect(socket, &address.host, options.tls.clone()).await;
-        }
-        std::io::Result::Ok(Stream::from(socket))
-    };
-    let stream =
-        step(address, "to connect", Box::pin(open)).await?.map_err(|error| address.unreachable(error))?;
-    negotiate(address, stream).await
-}
-
-async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderError> {
     let mut wire_options = WireFormatOptions {
         host: Some(address.host.as_str().into()),
         // ActiveMQ sends the cause of a failed commit only together with its stack trace.
@@ -79,11 +65,21 @@ async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderEr
         ..WireFormatOptions::default()
     };
     extensions::announce(&mut wire_options.extra_properties);
-    // Writes are already batched, so Nagle's algorithm would only add latency.
-    if let Err(error) = stream.set_nodelay(wire_options.tcp_no_delay) {
-        tracing::debug!(peer = %address, %error, "failed to set TCP_NODELAY");
-    }
-    let (read, write) = stream.into_split();
+    let open = async {
+        let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        // Writes are already batched, so Nagle's algorithm would only add latency.
+        if let Err(error) = socket.set_nodelay(wire_options.tcp_no_delay) {
+            tracing::debug!(peer = %address, %error, "failed to set TCP_NODELAY");
+        }
+        #[cfg(feature = "tls")]
+        if address.is_tls() {
+            return super::tls::connect(socket, &address.host, options.tls.clone()).await;
+        }
+        let (read, write) = socket.into_split();
+        std::io::Result::<(ReadHalf, WriteHalf)>::Ok((Box::new(read), Box::new(write)))
+    };
+    let (read, write) =
+        step(address, "to connect", Box::pin(open)).await?.map_err(|error| address.unreachable(error))?;
     let mut reader = CommandReader::new(read, WireFormatInfo::MAXIMUM_FRAME_SIZE);
     let mut writer = CommandWriter::new(write);
     let result = handshake(&mut reader, &mut writer, &wire_options).await;

@@ -59,11 +59,14 @@ mod subscription;
 mod temporary;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "tls")]
+mod tls;
 mod transactions;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::cargo_feature;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
@@ -82,7 +85,7 @@ fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, Provid
 fn usable_address(scheme: &'static str, address: &str) -> Result<Address, ProviderError> {
     let address = Address::parse(scheme, address)?;
     if address.is_tls() && !cfg!(feature = "tls") {
-        return Err(address.unreachable("TLS requires the `tls` feature, which is not enabled in this build"));
+        return Err(address.unreachable(format_args!("TLS {}", cargo_feature::required("tls"))));
     }
     Ok(address)
 }

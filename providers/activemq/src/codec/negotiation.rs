@@ -7,7 +7,7 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use corriere_openwire::negotiation::WireFormatOptions;
+//! use corriere_activemq::negotiation::WireFormatOptions;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let local = WireFormatOptions::default();

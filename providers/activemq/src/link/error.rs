@@ -3,7 +3,6 @@
 use std::io;
 use std::time::Duration;
 
-use corriere_net::driver;
 use thiserror::Error;
 
 use crate::codec::negotiation::NegotiationError;
@@ -11,7 +10,7 @@ use crate::codec::{DecodeError, EncodeError, FrameError};
 
 /// An error that ends a connection.
 #[derive(Debug, Error)]
-pub(crate) enum LinkError {
+pub enum LinkError {
     /// The peer closed the connection between two frames.
     #[error("connection closed by peer")]
     Closed,
@@ -20,7 +19,7 @@ pub(crate) enum LinkError {
     Truncated,
     /// The peer has missed a deadline.
     #[error("{0}")]
-    Timeout(driver::Error),
+    Timeout(corriere_socket::Error),
     #[error("peer did not send its wire format (WireFormatInfo) within {limit:?}")]
     HandshakeTimeout { limit: Duration },
     #[error("expected WireFormatInfo as the first command, got {found}")]
@@ -39,12 +38,12 @@ pub(crate) enum LinkError {
     Io(#[from] io::Error),
 }
 
-impl From<driver::Error> for LinkError {
-    fn from(error: driver::Error) -> Self {
+impl From<corriere_socket::Error> for LinkError {
+    fn from(error: corriere_socket::Error) -> Self {
         match error {
-            driver::Error::Closed => Self::Closed,
-            driver::Error::Truncated => Self::Truncated,
-            driver::Error::Read(error) | driver::Error::Write(error) => Self::Io(error),
+            corriere_socket::Error::Closed => Self::Closed,
+            corriere_socket::Error::Truncated => Self::Truncated,
+            corriere_socket::Error::Read(error) | corriere_socket::Error::Write(error) => Self::Io(error),
             error => Self::Timeout(error),
         }
     }

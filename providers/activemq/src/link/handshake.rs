@@ -1,6 +1,6 @@
 //! The `WireFormatInfo` handshake.
 
-use corriere_net::detect_protocol;
+use corriere_socket::detect_protocol;
 use tokio::time::timeout;
 
 use super::{CommandReader, CommandWriter, LinkError};
@@ -11,7 +11,7 @@ use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};
 ///
 /// # Errors
 /// Fails on an I/O error, a timeout or an incompatible peer. The writer then stays in the initial format.
-pub(crate) async fn handshake(
+pub async fn handshake(
     reader: &mut CommandReader,
     writer: &mut CommandWriter,
     ours: &WireFormatOptions,

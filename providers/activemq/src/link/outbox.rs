@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// The queue is unbounded and keeps growing if the peer stops reading, so callers must limit how much they
 /// push.
 #[derive(Debug)]
-pub(crate) struct Outbox<T> {
+pub struct Outbox<T> {
     state: Mutex<State<T>>,
     not_empty: Notify,
 }
@@ -33,12 +33,12 @@ impl<T> Default for Outbox<T> {
 
 impl<T> Outbox<T> {
     /// Appends an item. If the outbox is closed, drops the item and returns `false`.
-    pub(crate) fn push(&self, item: T) -> bool {
+    pub fn push(&self, item: T) -> bool {
         self.extend([item])
     }
 
     /// Appends several items to the outbox atomically. Returns `false` if the outbox is closed.
-    pub(crate) fn extend(&self, items: impl IntoIterator<Item = T>) -> bool {
+    pub fn extend(&self, items: impl IntoIterator<Item = T>) -> bool {
         let mut state = self.state.lock();
         if state.is_closed {
             return false;
@@ -53,7 +53,7 @@ impl<T> Outbox<T> {
     }
 
     /// Closes the outbox to new items. Items that are already queued will still be written.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.state.lock().is_closed = true;
         self.not_empty.notify_one();
     }
@@ -70,7 +70,7 @@ impl<T> Outbox<T> {
     /// `batch`. Returns `false` if the outbox is closed and has no items left.
     ///
     /// This method is cancel safe.
-    pub(crate) async fn take(&self, batch: &mut VecDeque<T>) -> bool {
+    pub async fn take(&self, batch: &mut VecDeque<T>) -> bool {
         loop {
             {
                 let mut state = self.state.lock();

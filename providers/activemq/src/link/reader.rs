@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use corriere_net::ReadHalf;
-use corriere_net::driver::{IdleTimeout, Reader};
+use corriere_socket::{IdleTimeout, ReadHalf, Reader};
 
 use super::LinkError;
 use crate::codec::{Structure, WireFormat, complete_frame_size, split_frame};
 
 /// The read half of a connection.
 #[derive(Debug)]
-pub(crate) struct CommandReader {
-    pub(crate) socket: Reader,
+pub struct CommandReader {
+    pub socket: Reader,
     format: WireFormat,
     max_frame_bytes: usize,
     last_frame_bytes: usize,
@@ -19,7 +18,7 @@ pub(crate) struct CommandReader {
 
 impl CommandReader {
     /// Creates a reader that uses the initial wire format and accepts frames of up to `max_frame_bytes`.
-    pub(crate) fn new(stream: ReadHalf, max_frame_bytes: usize) -> Self {
+    pub fn new(stream: ReadHalf, max_frame_bytes: usize) -> Self {
         Self {
             socket: Reader::new(stream),
             format: WireFormat::default(),
@@ -35,17 +34,17 @@ impl CommandReader {
     }
 
     /// Sets the frame size limit, capped at the negotiated maximum.
-    pub(crate) fn set_max_frame_size(&mut self, maximum: usize) {
+    pub fn set_max_frame_size(&mut self, maximum: usize) {
         self.max_frame_bytes = maximum.min(self.format.maximum_frame_size);
     }
 
     /// Returns the encoded size of the structure that was returned last.
-    pub(crate) fn last_frame_bytes(&self) -> usize {
+    pub fn last_frame_bytes(&self) -> usize {
         self.last_frame_bytes
     }
 
     /// Returns whether [`CommandReader::next_buffered`] has no frame to process.
-    pub(crate) fn needs_input(&mut self) -> bool {
+    pub fn needs_input(&mut self) -> bool {
         complete_frame_size(self.socket.buffer(), self.max_frame_bytes) == Ok(None)
     }
 
@@ -55,7 +54,7 @@ impl CommandReader {
     ///
     /// # Errors
     /// Returns [`LinkError::Closed`] at the end of the stream. Every error is fatal to the connection.
-    pub(crate) async fn next(&mut self) -> Result<Structure, LinkError> {
+    pub async fn next(&mut self) -> Result<Structure, LinkError> {
         loop {
             if let Some(structure) = self.next_buffered()? {
                 return Ok(structure);
@@ -68,7 +67,7 @@ impl CommandReader {
     ///
     /// # Errors
     /// See [`CommandReader::next`].
-    pub(crate) fn next_buffered(&mut self) -> Result<Option<Structure>, LinkError> {
+    pub fn next_buffered(&mut self) -> Result<Option<Structure>, LinkError> {
         while let Some(frame) = split_frame(self.socket.buffer(), self.max_frame_bytes)? {
             self.socket.end_frame();
             self.last_frame_bytes = frame.len();

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use corriere_net::driver::Error::Inactive;
+use corriere_socket::Error::Inactive;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 
 use super::*;

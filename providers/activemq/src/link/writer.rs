@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use corriere_net::WriteHalf;
-use corriere_net::driver::{WriteEvent, Writer};
+use corriere_socket::{WriteEvent, WriteHalf, Writer};
 
 use super::{LinkError, Outbox};
 use crate::codec::structures::KeepAliveInfo;
@@ -15,15 +14,15 @@ const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 
 /// The write half of a connection.
 #[derive(Debug)]
-pub(crate) struct CommandWriter {
-    pub(crate) socket: Writer,
+pub struct CommandWriter {
+    pub socket: Writer,
     /// Encoded frames waiting to be flushed.
-    pub(crate) output: Vec<u8>,
+    pub output: Vec<u8>,
     format: WireFormat,
 }
 
 /// An item that [`drain_outbox`] can write.
-pub(crate) trait OutboxItem {
+pub trait OutboxItem {
     /// Returns the size of the message that the item delivers to a consumer, or zero. The writer reserves this much
     /// memory before it encodes the item.
     fn message_bytes(&self) -> usize {
@@ -35,11 +34,11 @@ impl OutboxItem for Structure {}
 
 impl CommandWriter {
     /// Creates a writer that uses the initial wire format, which applies until negotiation completes.
-    pub(crate) fn new(stream: WriteHalf) -> Self {
+    pub fn new(stream: WriteHalf) -> Self {
         Self { socket: Writer::new(stream), output: Vec::new(), format: WireFormat::default() }
     }
 
-    pub(crate) fn format(&self) -> WireFormat {
+    pub fn format(&self) -> WireFormat {
         self.format
     }
 
@@ -51,17 +50,17 @@ impl CommandWriter {
     ///
     /// # Errors
     /// Fails if the structure cannot be encoded or is too large. The writer remains usable.
-    pub(crate) fn put(&mut self, structure: &Structure) -> Result<(), EncodeError> {
+    pub fn put(&mut self, structure: &Structure) -> Result<(), EncodeError> {
         self.format.encode(structure, &mut self.output)
     }
 
     /// Writes the buffer to the socket.
-    pub(crate) async fn flush(&mut self) -> Result<(), LinkError> {
+    pub async fn flush(&mut self) -> Result<(), LinkError> {
         Ok(self.socket.flush(&mut self.output).await?)
     }
 
     /// Writes the buffer and shuts down the write half of the socket.
-    pub(crate) async fn shutdown(&mut self) -> Result<(), LinkError> {
+    pub async fn shutdown(&mut self) -> Result<(), LinkError> {
         Ok(self.socket.shutdown(&mut self.output).await?)
     }
 
@@ -79,7 +78,7 @@ impl CommandWriter {
 ///
 /// # Errors
 /// Returns the first error from `put` or the socket.
-pub(crate) async fn drain_outbox<T: OutboxItem>(
+pub async fn drain_outbox<T: OutboxItem>(
     outbox: &Outbox<T>,
     writer: &mut CommandWriter,
     keep_alive: Option<Duration>,

@@ -10,9 +10,9 @@ use std::io::Write;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use corriere_openwire::conversion::ConversionLimits;
-use corriere_openwire::structures::{Message, MessageKind};
-use corriere_openwire::{Structure, WireFormat};
+use corriere_activemq::conversion::ConversionLimits;
+use corriere_activemq::structures::{Message, MessageKind};
+use corriere_activemq::{Structure, WireFormat};
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use peak_alloc::PeakAlloc;

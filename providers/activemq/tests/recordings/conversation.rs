@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use corriere_activemq::conversion::ConversionLimits;
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{JavaException, Message, MessageKind, Throwable};
+use corriere_activemq::{FrameDecoder, Structure, WireFormat};
 use corriere_core::{Body, DeliveryMode, Destination};
-use corriere_openwire::conversion::ConversionLimits;
-use corriere_openwire::negotiation::WireFormatOptions;
-use corriere_openwire::structures::{JavaException, Message, MessageKind, Throwable};
-use corriere_openwire::{FrameDecoder, Structure, WireFormat};
 
 use crate::files;
 

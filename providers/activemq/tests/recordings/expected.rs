@@ -4,10 +4,10 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_activemq::structures::*;
+use corriere_activemq::{Structure, WireFormat};
 use corriere_core::DestinationKind;
 use corriere_core::provider::Password;
-use corriere_openwire::structures::*;
-use corriere_openwire::{Structure, WireFormat};
 
 /// Returns the structures that a recording in `format` should decode to, each paired with its label in the
 /// recording file.

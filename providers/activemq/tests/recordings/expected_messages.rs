@@ -1,12 +1,12 @@
 //! Expected values for the messages recorded by `RecordOpenWire`.
 
 use bytes::Bytes;
+use corriere_activemq::conversion::nested_value;
+use corriere_activemq::primitive::{Primitive, PrimitiveMap};
+use corriere_activemq::structures::{Blob, Message, MessageKind};
+use corriere_activemq::{Structure, WireFormat};
 use corriere_core::message::{BytesWriter, MapBody, ObjectBody, StreamBody};
 use corriere_core::{Body, Value};
-use corriere_openwire::conversion::nested_value;
-use corriere_openwire::primitive::{Primitive, PrimitiveMap};
-use corriere_openwire::structures::{Blob, Message, MessageKind};
-use corriere_openwire::{Structure, WireFormat};
 
 use crate::expected::{
     broker_id, broker_path, command, consumer_id, distributed, in_versions, local, message_id, producer_id,

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use corriere_openwire::{Version, WireFormat};
+use corriere_activemq::{Version, WireFormat};
 
 #[derive(Debug)]
 pub(crate) struct RecordedFrame {

@@ -1,8 +1,8 @@
 //! Tests decoding and re-encoding of every recorded structure in every supported OpenWire version.
 
-use corriere_openwire::conversion::ConversionLimits;
-use corriere_openwire::structures::Message;
-use corriere_openwire::{Structure, WireFormat};
+use corriere_activemq::conversion::ConversionLimits;
+use corriere_activemq::structures::Message;
+use corriere_activemq::{Structure, WireFormat};
 
 use crate::{expected, expected_messages, files};
 

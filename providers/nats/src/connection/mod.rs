@@ -224,7 +224,7 @@ async fn client_options(
         })?;
     }
     if endpoint.uses_tls {
-        let tls = corriere_net::tls::client_config(options.tls.clone()).await;
+        let tls = corriere_tls::client_config(options.tls.clone()).await;
         client =
             client.require_tls(true).tls_client_config(tls.map_err(|error| endpoint.unreachable(error))?);
     }

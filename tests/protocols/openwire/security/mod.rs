@@ -7,10 +7,11 @@ mod routing;
 mod tls;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use corriere::config::Document;
+use corriere_activemq::structures::ConnectionInfo;
 use corriere_core::provider::Password;
 use corriere_core::{Connection, ConnectionFactory, Error};
-use corriere_openwire::structures::ConnectionInfo;
 
 use crate::openwire::peer::Peer;
 

@@ -1,13 +1,14 @@
 use std::time::Duration;
 
+use corriere::broker::BrokerAccess;
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{
+    self as wire, DestinationInfo, DestinationOperation, TransactionOperation,
+};
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{AcknowledgeMode, Destination, DestinationKind, Message, SendOptions};
-use corriere_openwire::Structure;
-use corriere_openwire::structures::{
-    self as wire, DestinationInfo, DestinationOperation, TransactionOperation,
-};
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 
 use super::*;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use corriere::broker::BrokerAccess;
+use corriere_activemq::structures::{SessionInfo, TransactionOperation};
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, Message, Schedule, SendOptions, Session};
-use corriere_openwire::structures::{SessionInfo, TransactionOperation};
 use corriere_tests::admin_client::AdminClient;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::fault_proxy::FaultProxy;

@@ -1,5 +1,6 @@
 //! Tests that wildcards, composites, virtual topics and shared subscriptions do not bypass permissions.
 
+use corriere::broker::BrokerAccess;
 use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions, Session};
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use corriere::broker::BrokerAccess;
 use corriere_core::AcknowledgeMode;
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text};

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::machine::{Input, Machine};
 use corriere_core::Message;
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 use corriere_store::{Durability, Hold, Recipient, Recovered, ScanRange, StoreOperation, StoredId};
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};

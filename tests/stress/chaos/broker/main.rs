@@ -10,6 +10,7 @@ mod broker_stats;
 use std::io::stdin;
 
 use corriere::Application;
+use corriere::broker::BrokerAccess;
 use tokio::sync::mpsc;
 
 #[corriere::main]

@@ -9,7 +9,7 @@ use corriere::core::{Clock, RedeliveryPolicy};
 use corriere_broker::BrokerConfig;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
-use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_tests::fault_proxy::BrokerAddress;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;

@@ -31,7 +31,7 @@ impl Connection {
         self.sessions.account = Some(client.account());
         let (budget, limits) = (client.budget(), *self.driver.limits());
         self.driver.charge_to(&budget);
-        socket.writer.charge_to(budget, &limits);
+        socket.writer.charge_to(budget, limits.stall_timeout);
         let result = self.run(&mut socket, client).await;
         self.driver.stop_reading(&mut socket.reader);
         let is_forced = matches!(&result, Err(Disconnect::Amqp(error)) if error.condition == Condition::CONNECTION_FORCED);

@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::BytesMut;
 use corriere_core::Clock;
 use corriere_core::provider::Receipt;
+use corriere_socket::{
+    Error, ReadEvent, Reader, SMALL_FRAME_BYTES, UNMETERED_BYTES, WriteEvent, Writer, metered,
+};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{coop, yield_now};
 use tokio::time::{Instant, timeout};
 
 use super::budget::Budget;
 use super::deadline::TransferDeadline;
-use super::error::Error;
-use super::limits::{Limits, SMALL_FRAME_BYTES, UNMETERED_BYTES, metered};
+use super::limits::Limits;
 use super::meter::{MIN_BYTES_PER_SEC, Meter};
 use super::pending::{Cost, Outcome, Pending};
-use super::reader::{ReadEvent, Reader};
-use super::writer::{WriteEvent, Writer};
 
 /// The largest frame whose buffer an active connection keeps for the next frame.
 const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
@@ -287,7 +287,7 @@ impl<T> Driver<T> {
         let (written, queued_bytes, write_count) = match output {
             Output::Writer(writer, buffer) => {
                 let written = writer.poll_next(cx, buffer)?;
-                (written, buffer.len(), Some(writer.write_count))
+                (written, buffer.len(), Some(writer.write_count()))
             }
             Output::Queued(bytes) => (Poll::Pending, *bytes, None),
         };
@@ -325,7 +325,7 @@ impl<T> Driver<T> {
     /// Frees the memory of the frames that the protocol has handled.
     fn release_frames(&mut self, reader: &mut Reader, needed_bytes: usize) {
         // Small frames that are interleaved with a large message do not restart its deadline.
-        if std::mem::take(&mut reader.has_ended_frame) && needed_bytes == 0 {
+        if reader.take_ended_frame() && needed_bytes == 0 {
             self.frame_deadline.clear();
         }
         if let Some(meter) = &mut self.meter {

@@ -2,19 +2,9 @@
 
 use std::time::Duration;
 
+use corriere_socket::SMALL_FRAME_BYTES;
+
 use crate::stream::CLOSE_LINGER;
-
-/// The size up to which a frame needs no memory from its user's [`Budget`](super::Budget), so that acks and
-/// other small commands never wait. It is also the frame size limit until a client has authenticated.
-pub const SMALL_FRAME_BYTES: usize = 64 * 1024;
-
-/// The size up to which a connection's pending commands, or its unwritten responses, are not charged to its
-/// user. Ordinary traffic therefore takes no shared lock, and is not slowed when the user's budget is full.
-pub(super) const UNMETERED_BYTES: usize = 256 * 1024;
-
-/// The time without traffic after which a connection frees its buffers. Freeing them at once would cost an
-/// allocation per request.
-pub(super) const BUFFER_RETENTION: Duration = Duration::from_secs(1);
 
 /// The limits of each connection. The broker stops reading from a connection while it exceeds a size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,10 +41,4 @@ impl Default for Limits {
 /// Returns a description of the valid values unless `value` is a number of at least [`SMALL_FRAME_BYTES`].
 pub fn parse_max_frame_size(value: &str) -> Result<usize, &'static str> {
     value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES).ok_or("at least 65536 bytes")
-}
-
-/// Returns the amount to charge for `bytes`. It is rounded so that it rarely changes, because each change
-/// takes the budget's lock.
-pub(super) fn metered(bytes: usize) -> usize {
-    if bytes <= UNMETERED_BYTES { 0 } else { bytes.next_multiple_of(SMALL_FRAME_BYTES) }
 }

@@ -3,6 +3,8 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 
+use corriere_socket::{OutputBudget, OutputMeter};
+
 use super::budget::Budget;
 use super::pool::{Decision, Direction, Pool, Request};
 
@@ -221,6 +223,39 @@ impl Meter {
 
     fn pool(&self) -> &Pool {
         self.budget.pool(self.direction)
+    }
+}
+
+impl OutputBudget for Budget {
+    fn meter(&self) -> Box<dyn OutputMeter> {
+        Box::new(self.output_meter())
+    }
+}
+
+impl OutputMeter for Meter {
+    fn poll_reserve(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<()> {
+        Meter::poll_reserve(self, cx, bytes, false)
+    }
+
+    fn stop_waiting(&mut self) {
+        Meter::stop_waiting(self);
+    }
+
+    fn settle(&mut self, bytes: usize) {
+        self.set_buffered(bytes);
+        self.shrink_to(0);
+    }
+
+    fn reserved(&self) -> usize {
+        self.reserved
+    }
+
+    fn buffered(&self) -> usize {
+        self.buffered
+    }
+
+    fn is_contended(&self) -> bool {
+        Meter::is_contended(self)
     }
 }
 

@@ -11,29 +11,26 @@
 //! | [`Budget`] | The memory that all connections of one user may hold |
 //! | [`Limits`] | The limits of one connection |
 //!
-//! A client needs only a [`Reader`] and a [`Writer`].
+//! [`Reader`] and [`Writer`] come from `corriere-socket`, because a client needs them too.
 
 mod budget;
 mod connection;
 mod deadline;
-mod error;
 mod limits;
 mod meter;
 mod pending;
 mod pool;
-mod reader;
 mod share;
 #[cfg(test)]
 mod tests;
-mod writer;
 
 pub use budget::Budget;
 pub(crate) use budget::Budgets;
 pub use connection::{Demand, Driver, Event, Output, close};
+pub use corriere_socket::{
+    BUFFERED_BYTES_SETTING, Error, IdleTimeout, Reader, SMALL_FRAME_BYTES, WriteEvent, Writer,
+};
 pub use deadline::TransferDeadline;
-pub use error::{BUFFERED_BYTES_SETTING, Error};
-pub use limits::{Limits, SMALL_FRAME_BYTES, parse_max_frame_size};
+pub use limits::{Limits, parse_max_frame_size};
 pub use meter::Meter;
 pub use pending::{Cost, Outcome, Pending};
-pub use reader::{IdleTimeout, Reader};
-pub use writer::{WriteEvent, Writer};

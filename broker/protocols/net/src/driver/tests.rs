@@ -34,7 +34,7 @@ impl Connection {
         let mut driver = Driver::new(Pending::any_order(), limits, clock.clone());
         let (reader, mut writer) = (Reader::new(Box::new(read)), Writer::new(Box::new(write)));
         driver.charge_to(budget);
-        writer.charge_to(budget.clone(), &limits);
+        writer.charge_to(budget.clone(), limits.stall_timeout);
         Self { driver, reader, writer, output: Vec::new(), has_unacked: false, clock, peer }
     }
 

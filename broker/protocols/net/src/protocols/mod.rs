@@ -1,5 +1,6 @@
 //! Selects the protocol for a listen URL.
 
+mod linked;
 #[cfg(feature = "websocket")]
 mod websocket;
 
@@ -13,6 +14,7 @@ use corriere_core::provider::Provider;
 use corriere_core::url_option::UrlOptionError;
 use corriere_core::user_info::redact_user_info;
 
+pub use self::linked::LinkedProtocol;
 use crate::auto::{Auto, Handler};
 use crate::bind_error::BindError;
 use crate::listen_url::ListenUrl;
@@ -41,8 +43,6 @@ pub struct Protocols {
     factories: Vec<Arc<dyn Factory>>,
     /// The protocols that use UDP, which neither `auto` nor `ws` can offer.
     datagram_factories: Vec<Arc<dyn Factory>>,
-    /// The schemes that are missing from this build, each with the Cargo feature that provides it.
-    disabled: Vec<(&'static str, &'static str)>,
 }
 
 impl Protocols {
@@ -55,11 +55,6 @@ impl Protocols {
             return;
         }
         self.factories.push(Arc::new(TypedFactory(create)));
-    }
-
-    /// Records that `schemes` require a Cargo feature that is disabled, so that errors can name the feature.
-    pub fn add_disabled(&mut self, feature: &'static str, schemes: &[&'static str]) {
-        self.disabled.extend(schemes.iter().map(|scheme| (*scheme, feature)));
     }
 
     /// Returns all errors in `url` that can be found without resolving the host or binding.
@@ -118,11 +113,11 @@ impl Protocols {
         if schemes::<Auto>().contains(&scheme) {
             return self.select_auto(address, query);
         }
-        if let Some(&(_, feature)) = self.disabled.iter().find(|(it, _)| scheme.split('+').next() == Some(it))
-        {
+        let known: Vec<_> =
+            factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>()).collect();
+        if let Some(feature) = linked::missing_feature(scheme, &known) {
             return Err(BindError::Feature { url, feature });
         }
-        let known = factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>());
         Err(BindError::Scheme { url, scheme: scheme.to_owned(), nearest: nearest(scheme, known) })
     }
 

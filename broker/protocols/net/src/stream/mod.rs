@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use corriere_socket::{ReadHalf, WriteHalf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -22,11 +23,6 @@ use crate::strangers::{Counted, Stranger};
 
 /// How long a client's socket stays open after an error is sent, so that the client can read the error.
 pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
-
-/// The read half of a [`Stream`].
-pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
-/// The write half of a [`Stream`]. Written bytes may stay buffered until the caller flushes them.
-pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// A TCP connection, with or without TLS and WebSocket framing, or the stream of a UDP peer.
 #[derive(Debug)]

@@ -1,16 +1,22 @@
-//! TLS 1.2 and 1.3 for listeners and clients. Certificates and keys are read from PEM files.
+//! TLS 1.2 and 1.3 for listeners, and for the connections that the broker opens. Certificates and keys are read from
+//! PEM files.
 
-mod client;
-mod crypto;
-#[cfg(feature = "https")]
-mod https;
-mod pem;
 mod server;
 
-#[cfg(feature = "ldap")]
-pub(crate) use client::load;
-pub use client::{client_config, connect};
-#[cfg(feature = "https")]
-pub use https::https_config;
-pub use pem::TlsError;
+use std::io;
+
+use corriere_core::provider::TlsFiles;
+pub use corriere_tls::TlsError;
 pub use server::{ServerTls, is_valid_for_host};
+use tokio::net::TcpStream;
+
+use crate::strangers::Counted;
+use crate::stream::Stream;
+
+/// Performs the handshake of [`corriere_tls::connect`] and returns the connection as a [`Stream`].
+///
+/// # Errors
+/// See [`corriere_tls::connect`].
+pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
+    corriere_tls::connect(Counted::new(socket), host, files).await.map(Stream::from_tls)
+}

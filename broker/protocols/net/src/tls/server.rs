@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use corriere_tls::{TlsError, crypto, pem};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
@@ -15,8 +16,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::crypto;
-use super::pem::{self, TlsError};
 use crate::strangers::{Counted, Stranger, Strangers};
 use crate::stream::Stream;
 

@@ -9,14 +9,13 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
+use corriere_activemq::Structure;
+use corriere_activemq::conversion::advisory::destination_info;
+use corriere_activemq::primitive::PrimitiveMap;
+use corriere_activemq::structures::{self as wire, DestinationOperation};
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::{Destination, DestinationKind, Message};
 use parking_lot::Mutex;
-
-use crate::codec::Structure;
-use crate::codec::conversion::advisory::destination_info;
-use crate::codec::primitive::PrimitiveMap;
-use crate::codec::structures::{self as wire, DestinationOperation};
 
 const TEMP_QUEUE_ADVISORY: &str = "ActiveMQ.Advisory.TempQueue";
 const TEMP_TOPIC_ADVISORY: &str = "ActiveMQ.Advisory.TempTopic";

@@ -1,11 +1,11 @@
 //! Why a connection closes.
 
+use corriere_activemq::link::LinkError;
+use corriere_activemq::structures::JavaException;
 use corriere_net::driver;
 use tokio::task::JoinError;
 
 use super::exceptions::Rejection;
-use crate::codec::structures::JavaException;
-use crate::link::LinkError;
 
 /// The reason a connection is closing.
 #[derive(Debug)]

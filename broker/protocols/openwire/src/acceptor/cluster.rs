@@ -2,9 +2,8 @@
 
 use std::future::pending;
 
+use corriere_activemq::structures::ConnectionControl;
 use tokio::sync::watch;
-
-use crate::codec::structures::ConnectionControl;
 
 /// The changes of the broker list that one client has yet to receive.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use corriere_activemq::structures as wire;
 use corriere_core::{Destination, SessionId, SubscriptionId, TransactionId};
 
 use super::advisories::AdvisoryInterest;
 use super::lost_sends::SendInfo;
-use crate::codec::structures as wire;
 
 /// The correlation id of a client command, and whether the client expects a response.
 #[derive(Clone, Copy, Debug)]

@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use corriere_activemq::dialect::Dialect;
+use corriere_activemq::link::{CommandReader, CommandWriter, LinkError, handshake};
+use corriere_activemq::{Structure, structures as wire};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::provider::{
     AcceptorCommand, Ack, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
@@ -30,9 +33,6 @@ use super::shared::Shared;
 use super::suspended::ResumeTimer;
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
-use crate::codec::{Structure, structures as wire};
-use crate::dialect::Dialect;
-use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 
 /// The maximum number of commands that the event loop takes from the read buffer before it checks whether the
 /// provider has completed earlier commands.

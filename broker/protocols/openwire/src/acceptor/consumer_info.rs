@@ -1,9 +1,8 @@
 //! Interprets the prefetch size and subscription name in `ConsumerInfo`.
 
+use corriere_activemq::structures as wire;
 use corriere_core::DestinationKind;
 use corriere_core::destination::MAXIMUM_PREFETCH;
-
-use crate::codec::structures as wire;
 
 /// The ActiveMQ client's default prefetch size for queues.
 const DEFAULT_QUEUE_PREFETCH: i32 = 1_000;

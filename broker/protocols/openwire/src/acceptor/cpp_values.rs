@@ -6,9 +6,8 @@
 use std::borrow::Cow;
 
 use bytes::{Buf, BufMut, Bytes};
+use corriere_activemq::structures::{Message, MessageKind};
 use corriere_core::message::modified_utf8;
-
-use crate::codec::structures::{Message, MessageKind};
 
 const NULL: u8 = 0;
 const BOOLEAN: u8 = 1;

@@ -6,6 +6,11 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
+use corriere_activemq::Structure;
+use corriere_activemq::conversion::Envelope;
+use corriere_activemq::dialect::Dialect;
+use corriere_activemq::link::{CommandWriter, Outbox, OutboxItem};
+use corriere_activemq::structures as wire;
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
 use corriere_net::driver::Budget;
@@ -19,11 +24,6 @@ use super::pulls::{CreditAction, Grants, Pulls};
 use super::unacked::UnackedDeliveries;
 use super::undeliverable_log::UndeliverableLog;
 use super::write_backlog::{ITEM_BYTES, WriteBacklog};
-use crate::codec::Structure;
-use crate::codec::conversion::Envelope;
-use crate::codec::structures as wire;
-use crate::dialect::Dialect;
-use crate::link::{CommandWriter, Outbox, OutboxItem};
 
 /// An item that is queued to be written to the client's socket.
 #[derive(Debug)]

@@ -3,14 +3,13 @@
 use std::fmt;
 use std::fmt::Display;
 
+use corriere_activemq::conversion::ConversionError;
+use corriere_activemq::durable;
+use corriere_activemq::extensions::{ExtensionError, FULL_PREFIX, truncate};
+use corriere_activemq::structures::{JavaException, Throwable};
 use corriere_core::DestinationError;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::text::Escaped;
-
-use crate::codec::conversion::ConversionError;
-use crate::codec::structures::{JavaException, Throwable};
-use crate::durable;
-use crate::extensions::{ExtensionError, FULL_PREFIX, truncate};
 
 /// The exception sent to a client whose command was rejected.
 #[derive(Clone, Debug)]

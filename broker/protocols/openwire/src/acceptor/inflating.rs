@@ -1,8 +1,9 @@
 //! A send whose body is inflated in steps.
 
+use corriere_activemq::conversion::Inflater;
+use corriere_activemq::structures as wire;
+
 use super::confirmations::Responder;
-use crate::codec::conversion::Inflater;
-use crate::codec::structures as wire;
 
 /// The most that a body is inflated at a time. Other connections run between two steps.
 const MAX_INFLATE_STEP_BYTES: usize = 1024 * 1024;

@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_activemq::extensions;
+use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_core::ConnectionId;
 use corriere_core::provider::Provider;
 use corriere_core::url_option::{UrlOption, flag, milliseconds};
-use corriere_net::{Client, ListenOptions, Protocol, Stream, parse_max_frame_size};
+use corriere_net::{
+    BrokerContext, Client, LinkedProtocol, ListenOptions, Protocol, Stream, parse_max_frame_size,
+};
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 use super::connection::serve;
 use super::reject::reject_connection;
 use super::shared::{AcceptorOptions, Shared};
-use crate::codec::negotiation::WireFormatOptions;
-use crate::extensions;
 
 /// The OpenWire protocol, for use with [`Protocols`](corriere_net::Protocols).
 #[derive(Debug)]
@@ -39,6 +41,19 @@ impl OpenWire {
             temporaries: SharedTemporaries::default(),
         }))
     }
+
+    pub(super) fn for_broker(broker: BrokerContext, url: &str, wire_options: WireFormatOptions) -> Self {
+        let options = AcceptorOptions {
+            broker_name: broker.name,
+            network: broker.network,
+            ..AcceptorOptions::default()
+        };
+        Self::new(broker.provider, options, url, wire_options)
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol { feature: "openwire", add: |protocols| protocols.add(OpenWire::for_broker) }
 }
 
 #[async_trait]

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use corriere_activemq::link::{CommandReader, CommandWriter, LinkError};
+use corriere_activemq::structures::{ConnectionError, JavaException};
 use corriere_net::{Stream, driver};
 
 use super::exceptions::Rejection;
 use super::shared::Shared;
-use crate::codec::structures::{ConnectionError, JavaException};
-use crate::link::{CommandReader, CommandWriter, LinkError};
 
 /// Sends the handshake error to the client, then closes the socket. The error is encoded in the initial wire
 /// format, because no other format was negotiated.

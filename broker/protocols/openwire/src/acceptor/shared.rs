@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_core::provider::Provider;
 use corriere_net::Network;
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
-use crate::codec::negotiation::WireFormatOptions;
 
 /// Acceptor settings that are not part of the listen URL.
 #[derive(Clone, Debug)]

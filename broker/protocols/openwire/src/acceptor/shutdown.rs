@@ -5,6 +5,9 @@
 
 use std::future::ready;
 
+use corriere_activemq::Structure;
+use corriere_activemq::link::{CommandReader, LinkError};
+use corriere_activemq::structures::JavaException;
 use corriere_core::provider::{AcceptorCommand, Command};
 use corriere_net::driver::{Event, Output};
 use corriere_net::shutdown_requested;
@@ -17,9 +20,6 @@ use super::confirmations::Responder;
 use super::connection::Connection;
 use super::exceptions::Rejection;
 use super::unacked::LAST_DELIVERED_UNKNOWN;
-use crate::codec::Structure;
-use crate::codec::structures::JavaException;
-use crate::link::{CommandReader, LinkError};
 
 impl Connection {
     /// Closes the connection: reports any error to the client, processes the remaining input where possible,

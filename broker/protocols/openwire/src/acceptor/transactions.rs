@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use corriere_activemq::structures as wire;
 use corriere_core::{SubscriptionId, TransactionId};
 
 use super::deliveries::Consumer;
 use super::exceptions::Rejection;
-use crate::codec::structures as wire;
 
 /// The open transactions of one connection.
 #[derive(Debug, Default)]

@@ -3,13 +3,12 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 
+use corriere_activemq::dialect::Dialect;
+use corriere_activemq::number_map::NumberMap;
+use corriere_activemq::structures as wire;
 use corriere_core::collections::reduced_capacity;
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
-
-use crate::codec::structures as wire;
-use crate::dialect::Dialect;
-use crate::number_map::NumberMap;
 
 /// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
 /// last reached the application.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_activemq::dialect::Dialect;
+use corriere_activemq::link::{CommandWriter, LinkError, drain_outbox};
 use tokio::time::{Instant, sleep_until};
 
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
-use crate::dialect::Dialect;
-use crate::link::{CommandWriter, LinkError, drain_outbox};
 
 /// How long the socket of a reconnecting client stays open at least. ActiveMQ's `FailoverTransport` ignores a failure
 /// between the last command that it restores and the end of `doReconnect`. It notices only when it next writes, which a
@@ -38,7 +38,7 @@ impl WriteLoop {
                     writer.put(&structure)?;
                 }
                 Outgoing::LoggedIn(budget) => {
-                    writer.socket.charge_to(budget, &shared.options.network.limits());
+                    writer.socket.charge_to(budget, shared.options.network.limits().stall_timeout);
                 }
                 Outgoing::Reconnecting => earliest_close = Some(Instant::now() + RESTORE_TIME),
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,

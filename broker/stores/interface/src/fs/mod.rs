@@ -1,11 +1,9 @@
-//! The file system abstraction used by the store, with a real implementation and a simulated one for crash
-//! tests.
+//! The file system abstraction used by the store, and its real implementation. `corriere-simulation` has a
+//! simulated one for crash tests.
 
 mod disk;
 mod latency;
 mod platform;
-#[cfg(any(test, feature = "testing"))]
-mod sim;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +14,6 @@ use std::sync::Arc;
 
 pub use disk::Disk;
 pub use latency::{FSYNC_LATENCY, Latency};
-#[cfg(any(test, feature = "testing"))]
-pub use sim::{CrashMode, Fault, Operation, SimFileSystem};
 
 /// File and directory operations.
 ///

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, Timestamp};
-use corriere_store::fs::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
+use corriere_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
 use corriere_store::{
     Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
     SubscriptionName,

@@ -292,7 +292,6 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
 }
 
 /// Returns the record kinds that [`read_change`] decodes. It asks the decoder, so that a new kind cannot be forgotten.
-#[cfg(feature = "testing")]
 pub(crate) fn known_kinds() -> Vec<u8> {
     let is_known =
         |kind: &u8| !matches!(read_change(&[0, 0, *kind]), Err(UNKNOWN_KIND) | Ok(Change::Unknown));

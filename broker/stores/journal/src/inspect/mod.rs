@@ -22,7 +22,6 @@ use thiserror::Error;
 pub use dump::{DumpReport, dump};
 pub use explain::explain;
 pub use repair::{RepairReport, repair};
-#[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use verify::unused_record_kinds;
 pub(super) use verify::verify_messages;

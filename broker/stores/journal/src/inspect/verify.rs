@@ -87,7 +87,6 @@ pub(crate) fn verify_messages(
 ///
 /// # Errors
 /// See [`verify`].
-#[cfg(feature = "testing")]
 pub fn unused_record_kinds(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<Vec<u8>, InspectError> {
     use crate::format::record::known_kinds;
     use crate::index::reader::read_record;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corriere_core::{ConnectionId, Destination, Message};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 use corriere_store::{Addressee, DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 use super::error::ScanError;

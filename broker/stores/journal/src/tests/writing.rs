@@ -2,8 +2,8 @@
 
 use std::io;
 
+use corriere_simulation::{CrashMode, Fault, Operation};
 use corriere_store::StoreError;
-use corriere_store::fs::{CrashMode, Fault, Operation};
 
 use super::*;
 use crate::format::change::AppendMeta;

@@ -350,7 +350,7 @@ impl RaftNetworkV2<Types> for Peer {
 #[cfg(test)]
 mod tests {
     use corriere_journal::JournalOptions;
-    use corriere_store::fs::SimFileSystem;
+    use corriere_simulation::SimFileSystem;
 
     use super::*;
     use crate::error::Failure;

@@ -103,7 +103,7 @@ mod tests {
     use std::sync::Arc;
 
     use corriere_journal::JournalOptions;
-    use corriere_store::fs::SimFileSystem;
+    use corriere_simulation::SimFileSystem;
 
     use super::*;
     use crate::{Node, Options};

@@ -3,7 +3,8 @@
 use corriere_core::{ConnectionId, Destination, Message};
 use corriere_journal::inspect::repair;
 use corriere_journal::replica::{MOVING_MARKER, encode_operations};
-use corriere_store::fs::{CrashMode, OpenMode, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
+use corriere_store::fs::OpenMode;
 use corriere_store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 use openraft::storage::RaftLogStorageExt;
 use openraft::testing::log::{StoreBuilder, Suite};

@@ -9,7 +9,7 @@ use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, RedeliveryPolicy};
 use corriere_journal::JournalOptions;
 use corriere_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
-use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_store::{
     Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
     StoredId, WriteBatch,

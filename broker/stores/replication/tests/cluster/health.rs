@@ -2,7 +2,7 @@
 
 use corriere_broker::Broker;
 use corriere_replication::{Condition, Role};
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 
 use crate::cluster::{Cluster, DIRECTORY};
 use crate::uplinks::{Limit, Uplinks};

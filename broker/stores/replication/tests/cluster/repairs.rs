@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_replication::Error;
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 
 use crate::cluster::{Cluster, DIRECTORY};
 use crate::history::Id;

@@ -9,7 +9,8 @@ use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
 use corriere_journal::JournalStore;
 use corriere_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
-use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
+use corriere_store::fs::FileSystem;
 use corriere_store::{
     Addressee, Completion, EnqueueReason, MessageStore, RemoveReason, StoreEvent, StoreOperation,
     StoreTransaction, StoredId,

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use corriere_replication::{ClusterStatus, Error};
-use corriere_store::fs::CrashMode;
+use corriere_simulation::CrashMode;
 
 use crate::cluster::Cluster;
 use crate::file_faults::{self, Directory, FileFault, Testbed};

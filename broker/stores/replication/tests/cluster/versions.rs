@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use corriere_journal::JournalOptions;
 use corriere_replication::{Node, Options};
-use corriere_store::fs::SimFileSystem;
+use corriere_simulation::SimFileSystem;
 
 use crate::workload::{DEADLINE, free_port, wait_for};
 

@@ -5,10 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use corriere_store::fs::{DataFile, Lock};
+
 use super::contents::SECTOR_BYTES;
 use super::faults::{InjectedFailure, Operation};
 use super::{Node, SimFileSystem, State};
-use crate::fs::{DataFile, Lock};
 
 pub(super) struct SimFile {
     pub(super) files: SimFileSystem,

@@ -4,10 +4,11 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use corriere_store::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
+
 use super::data_file::{SimFile, SimLock};
 use super::faults::Operation;
 use super::{Node, SimFileSystem, State};
-use crate::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
 impl FileSystem for SimFileSystem {
     fn create_directory(&self, path: &Path) -> io::Result<()> {

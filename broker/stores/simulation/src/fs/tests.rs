@@ -5,8 +5,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use corriere_store::fs::{DataFile, FileSystem, LockError, OpenMode};
+
 use super::{CrashMode, Fault, Operation, SimFileSystem};
-use crate::fs::{DataFile, FileSystem, LockError, OpenMode};
 
 const DIRECTORY: &str = "/data";
 const FILE: &str = "/data/file";

@@ -137,7 +137,7 @@ pub(super) fn write(advisory: Advisory) -> Option<Structure> {
 }
 
 /// Builds the structure that announces the creation or deletion of `destination`.
-pub(crate) fn destination_info(destination: &Destination, operation_type: DestinationOperation) -> Structure {
+pub fn destination_info(destination: &Destination, operation_type: DestinationOperation) -> Structure {
     let destination = wire::Destination::from(destination);
     let connection_id = destination.owner().map(|owner| wire::ConnectionId { value: owner.into() });
     wire::DestinationInfo {

@@ -12,7 +12,8 @@ use crate::codec::structures::{Message, MessageKind};
 /// A body that is being decompressed. Like the Java client, it ignores any input after the end of the zlib
 /// stream.
 #[derive(Debug)]
-pub(crate) struct Inflater {
+#[doc(hidden)]
+pub struct Inflater {
     decoder: ZlibDecoder<Reader<Bytes>>,
     inflated: Vec<u8>,
     /// The length with which the body of a `BytesMessage` is prefixed. Output beyond it is ignored, because the
@@ -26,7 +27,7 @@ pub(crate) struct Inflater {
 impl Inflater {
     /// Returns `None` if the body is not compressed. Like the Java client, this function ignores the `compressed`
     /// flag if the body is empty.
-    pub(crate) fn new(message: &Message, limits: ConversionLimits) -> Result<Option<Self>, ConversionError> {
+    pub fn new(message: &Message, limits: ConversionLimits) -> Result<Option<Self>, ConversionError> {
         let mut content = match &message.content {
             Some(content) if message.compressed && !content.is_empty() => content.clone(),
             _ => return Ok(None),
@@ -48,13 +49,13 @@ impl Inflater {
     }
 
     /// Returns the size of the output so far.
-    pub(crate) fn inflated_bytes(&self) -> usize {
+    pub fn inflated_bytes(&self) -> usize {
         self.inflated.len()
     }
 
     /// Decompresses at most `max_bytes` more bytes, and returns the body if it is complete. The output is not
     /// preallocated, because the declared length is untrusted.
-    pub(crate) fn step(&mut self, max_bytes: usize) -> Result<Option<Bytes>, ConversionError> {
+    pub fn step(&mut self, max_bytes: usize) -> Result<Option<Bytes>, ConversionError> {
         let length = self.inflated.len();
         let wanted = max_bytes.min(self.end - length);
         // A large buffer still doubles, but not beyond the end. Otherwise it would be copied again to shrink it.

@@ -20,8 +20,8 @@
 //!
 //! ```
 //! use corriere_core::{Body, Destination};
-//! use corriere_openwire::conversion::ConversionLimits;
-//! use corriere_openwire::structures::Message;
+//! use corriere_activemq::conversion::ConversionLimits;
+//! use corriere_activemq::structures::Message;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut order = corriere_core::Message::new(Body::text("three of A-17"));
@@ -34,7 +34,8 @@
 //! # }
 //! ```
 
-pub(crate) mod advisory;
+#[doc(hidden)]
+pub mod advisory;
 mod body;
 mod error;
 mod identifiers;
@@ -44,8 +45,10 @@ mod outgoing;
 mod value;
 
 pub use error::ConversionError;
-pub(crate) use inflate::Inflater;
-pub(crate) use outgoing::Envelope;
+#[doc(hidden)]
+pub use inflate::Inflater;
+#[doc(hidden)]
+pub use outgoing::Envelope;
 pub use value::nested_value;
 
 use bytes::Bytes;

@@ -22,23 +22,24 @@ use crate::codec::structures::{
 
 /// The fields of a [`Message`] that belong to one send or dispatch, and not to the core message.
 #[derive(Debug, Default)]
-pub(crate) struct Envelope {
-    pub(crate) command_id: i32,
-    pub(crate) response_required: bool,
+#[doc(hidden)]
+pub struct Envelope {
+    pub command_id: i32,
+    pub response_required: bool,
     /// Default: the producer in the message's id.
-    pub(crate) producer_id: Option<ProducerId>,
-    pub(crate) transaction_id: Option<TransactionId>,
-    pub(crate) original_destination: Option<corriere_core::Destination>,
-    pub(crate) broker_sequence_id: i64,
-    pub(crate) redelivery_counter: i32,
-    pub(crate) droppable: bool,
+    pub producer_id: Option<ProducerId>,
+    pub transaction_id: Option<TransactionId>,
+    pub original_destination: Option<corriere_core::Destination>,
+    pub broker_sequence_id: i64,
+    pub redelivery_counter: i32,
+    pub droppable: bool,
     /// Whether the peer gets the original encoding of an AMQP message.
-    pub(crate) keeps_amqp_sections: bool,
+    pub keeps_amqp_sections: bool,
 }
 
 impl Envelope {
     /// Returns the default envelope of a message with this delivery count.
-    pub(crate) fn new(delivery_count: u32) -> Self {
+    pub fn new(delivery_count: u32) -> Self {
         let redelivery_counter = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
         Self { redelivery_counter, ..Self::default() }
     }
@@ -55,7 +56,8 @@ impl Message {
     }
 
     /// Returns the structure that a peer would decode.
-    pub(crate) fn with_envelope(
+    #[doc(hidden)]
+    pub fn with_envelope(
         message: &corriere_core::Message,
         envelope: &Envelope,
     ) -> Result<Self, ConversionError> {
@@ -80,7 +82,8 @@ impl WireFormat {
     }
 
     /// Like [`WireFormat::encode`] for a [`MessageDispatch`].
-    pub(crate) fn encode_dispatch(
+    #[doc(hidden)]
+    pub fn encode_dispatch(
         &self,
         command_id: i32,
         consumer: &ConsumerId,

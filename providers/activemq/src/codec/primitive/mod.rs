@@ -17,7 +17,7 @@ use crate::codec::error::{DecodeError, EncodeError};
 ///
 /// ```
 /// # use corriere_core::Value;
-/// # use corriere_openwire::primitive::Primitive;
+/// # use corriere_activemq::primitive::Primitive;
 /// assert_eq!(Primitive::from(12), Primitive::Plain(Value::Int(12)));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,7 +13,6 @@ use ureq::Agent;
 use ureq::http::Uri;
 
 use super::{AuthenticationError, LoginSettingError, is_loopback};
-use crate::tls;
 
 /// The age at which keys are fetched again, so that a key that the provider has withdrawn stops working.
 const MAX_KEY_AGE: Duration = Duration::from_secs(300);
@@ -58,7 +57,7 @@ impl KeyCache {
             return Err(LoginSettingError(reason.to_owned()));
         };
         let files = TlsFiles { ca: ca.map(Path::to_owned), ..TlsFiles::default() };
-        let tls = tls::https_config(&files).map_err(|error| LoginSettingError(error.to_string()))?;
+        let tls = corriere_tls::https_config(&files).map_err(|error| LoginSettingError(error.to_string()))?;
         // A redirect could lead to a URL without TLS.
         let mut config =
             Agent::config_builder().tls_config(tls).timeout_global(Some(REQUEST_TIMEOUT)).max_redirects(0);

@@ -109,7 +109,7 @@ impl Ldap {
             None
         } else {
             let files = TlsFiles { ca: options.ca.clone(), ..TlsFiles::default() };
-            Some(Arc::new(crate::tls::load(&files).map_err(|error| invalid(&error.to_string()))?))
+            Some(Arc::new(corriere_tls::load(&files).map_err(|error| invalid(&error.to_string()))?))
         };
         Ok(Self(Arc::new(Directory {
             options,

@@ -1,13 +1,13 @@
 //! Translates `MessageAck` commands into provider acknowledgements.
 
+use corriere_activemq::extensions::{self, RedeliveryRequest};
+use corriere_activemq::structures::{self as wire, AckType};
 use corriere_core::provider::{Ack, AckKind, Command};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::consumer_info::is_topic;
 use crate::acceptor::deliveries::Consumer;
-use crate::codec::structures::{self as wire, AckType};
-use crate::extensions::{self, RedeliveryRequest};
 
 /// A placeholder range of delivery numbers, for an ack that covers no deliveries.
 const EMPTY_RANGE: (u64, u64) = (0, 0);

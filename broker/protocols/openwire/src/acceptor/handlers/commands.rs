@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use corriere_activemq::Structure;
+use corriere_activemq::structures::{self as wire, ConnectionInfo, JavaException, KeepAliveInfo};
 use corriere_core::SessionId;
 use corriere_core::provider::{AcknowledgeMode, Command, ConnectOptions};
 
@@ -9,8 +11,6 @@ use super::{PendingAction, Rejection, Responder};
 use crate::acceptor::close_reason::CloseReason;
 use crate::acceptor::connection::{Connection, Upstream};
 use crate::acceptor::deliveries::Outgoing;
-use crate::codec::Structure;
-use crate::codec::structures::{self as wire, ConnectionInfo, JavaException, KeepAliveInfo};
 
 /// The id of the implicit session that every OpenWire connection has.
 pub(crate) const DEFAULT_SESSION: i64 = -1;

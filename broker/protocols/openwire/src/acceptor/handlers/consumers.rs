@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use corriere_activemq::extensions::ConsumerExtensions;
+use corriere_activemq::structures::{self as wire, JavaException};
 use corriere_core::provider::{
     AcceptorCommand, Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind,
 };
@@ -16,8 +18,6 @@ use crate::acceptor::consumer_info::{self, durable_name, prefetch};
 use crate::acceptor::deliveries::Consumer;
 use crate::acceptor::pulls::{CreditAction, Request};
 use crate::acceptor::unacked::LAST_DELIVERED_UNKNOWN;
-use crate::codec::structures::{self as wire, JavaException};
-use crate::extensions::ConsumerExtensions;
 
 const CONSUMER_INFO: &str = "ConsumerInfo";
 

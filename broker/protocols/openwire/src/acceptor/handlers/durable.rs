@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use corriere_activemq::structures::{self as wire, JavaException};
 use corriere_core::provider::{Capability, Command, ListedSubscription, SHARED_CLIENT_ID};
 
 use super::{Connection, PendingAction, Rejection, Responder};
-use crate::codec::structures::{self as wire, JavaException};
 
 /// The number of subscriptions in one `BrokerSubscriptionInfo`. An OpenWire array holds at most 32,767 elements.
 const SUBSCRIPTIONS_PER_COMMAND: usize = 1_000;

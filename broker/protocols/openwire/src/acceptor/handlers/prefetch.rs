@@ -1,13 +1,13 @@
 //! Handles prefetch changes and reports slow consumers.
 
+use corriere_activemq::extensions::{self, ConsumerExtensions};
+use corriere_activemq::structures as wire;
 use corriere_core::SubscriptionId;
 use corriere_core::provider::Command;
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::consumer_info::prefetch;
 use crate::acceptor::deliveries::SlowConsumer;
-use crate::codec::structures as wire;
-use crate::extensions::{self, ConsumerExtensions};
 
 impl Connection {
     /// Handles a `ConsumerControl` command with which a third-party client changes a consumer's prefetch.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_activemq::conversion::{ConversionError, ConversionLimits, Inflater};
+use corriere_activemq::structures::{self as wire, JavaException};
 use corriere_core::DiscardReason;
 use corriere_core::provider::{Command, SendMessage};
 use corriere_net::driver::{Cost, SMALL_FRAME_BYTES};
@@ -12,8 +14,6 @@ use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::cpp_values::{self, Direction};
 use crate::acceptor::inflating::InflatingSend;
 use crate::acceptor::lost_sends::SendInfo;
-use crate::codec::conversion::{ConversionError, ConversionLimits, Inflater};
-use crate::codec::structures::{self as wire, JavaException};
 
 /// The per-message overhead that ActiveMQ clients add when they calculate a message's size for flow control.
 const MESSAGE_OVERHEAD_BYTES: usize = 1_024;

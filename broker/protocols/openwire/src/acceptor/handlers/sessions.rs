@@ -1,12 +1,12 @@
 //! Opens and closes sessions and producers, and handles a client's request to close the connection.
 
+use corriere_activemq::structures as wire;
 use corriere_core::provider::{AcceptorCommand, AcknowledgeMode, Cause, Command};
 use corriere_core::{ProducerId, SessionId, SubscriptionId};
 
 use super::{PendingAction, Rejection, Responder};
 use crate::acceptor::connection::{Connection, Producer};
 use crate::acceptor::unacked::LAST_DELIVERED_UNKNOWN;
-use crate::codec::structures as wire;
 
 impl Connection {
     /// Opens a session in client-acknowledge mode, because OpenWire clients implement the ack modes

@@ -1,11 +1,11 @@
 //! Handles `DestinationInfo` commands, which create and delete temporary destinations. Other destinations
 //! need no such command, because they are created on first use.
 
+use corriere_activemq::structures::{self as wire, DestinationOperation, JavaException};
 use corriere_core::provider::Command;
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::unacked::LAST_DELIVERED_UNKNOWN;
-use crate::codec::structures::{self as wire, DestinationOperation, JavaException};
 
 impl Connection {
     /// Creates or deletes a destination.

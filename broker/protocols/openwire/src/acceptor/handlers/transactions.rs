@@ -1,11 +1,11 @@
 //! Handles local and XA transactions. A commit fails if a failover may have lost any of the transaction's acks.
 
+use corriere_activemq::structures::{self as wire, TransactionOperation};
 use corriere_core::TransactionId;
 use corriere_core::provider::{AcceptorCommand, Command, Confirmation, ProviderError};
 
 use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
-use crate::codec::structures::{self as wire, TransactionOperation};
 
 impl Connection {
     /// Handles `TransactionInfo`.

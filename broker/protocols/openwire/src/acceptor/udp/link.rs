@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::structures::{ConnectionError, JavaException, Throwable};
 use corriere_net::CLOSE_LINGER;
 use tokio::time::Instant;
 
@@ -10,8 +12,6 @@ use super::datagram::{self, Content, DATAGRAM_BYTES, FIRST_COOKIE, RESET};
 use super::encode;
 use super::inbound::Inbound;
 use super::outbound::{Outbound, WINDOW};
-use crate::codec::negotiation::WireFormatOptions;
-use crate::codec::structures::{ConnectionError, JavaException, Throwable};
 
 /// The time between probes and replay requests while a datagram may be missing.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -21,10 +21,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::{Buf, Bytes};
+use corriere_activemq::negotiation::WireFormatOptions;
+use corriere_activemq::{Structure, WireFormat};
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Charge, Resource};
 use corriere_core::url_option::UrlOption;
-use corriere_net::{Client, DatagramLink, Greeting, ListenOptions, Protocol, Stream};
+use corriere_net::{Client, DatagramLink, Greeting, LinkedProtocol, ListenOptions, Protocol, Stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UdpSocket;
@@ -34,8 +36,6 @@ use tokio::time::{Instant, sleep_until};
 use self::datagram::{Content, DATAGRAM_BYTES, RESET};
 use self::link::{FREE_INPUT_BYTES, Link, RETRY_INTERVAL};
 use super::protocol::OpenWire;
-use crate::codec::negotiation::WireFormatOptions;
-use crate::codec::{Structure, WireFormat};
 
 /// OpenWire over UDP, for use with [`Protocols`](corriere_net::Protocols).
 #[derive(Debug)]
@@ -49,6 +49,15 @@ impl OpenWireUdp {
     #[must_use]
     pub fn new(inner: OpenWire) -> Self {
         Self { inner: Arc::new(inner), cookie_key: RandomState::new() }
+    }
+}
+
+inventory::submit! {
+    LinkedProtocol {
+        feature: "udp",
+        add: |protocols| {
+            protocols.add(|broker, url, options| OpenWireUdp::new(OpenWire::for_broker(broker, url, options)));
+        },
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
+use corriere_activemq::structures::{ExceptionResponse, JavaException, Throwable};
 
 use super::datagram::{self, DATAGRAM_BYTES, FRAGMENT_HEADER_BYTES, WIRE_FORMAT_INFO};
 use super::encode;
-use crate::codec::structures::{ExceptionResponse, JavaException, Throwable};
 
 /// The number of unconfirmed datagrams. They must fit in the client's default socket buffer.
 pub(super) const WINDOW: usize = 16;

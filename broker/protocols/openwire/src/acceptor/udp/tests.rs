@@ -1,14 +1,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use corriere_activemq::structures::{ControlCommand, ExceptionResponse, JavaException, Throwable};
+use corriere_activemq::{Structure, WireFormat};
 use tokio::time::Instant;
 
 use super::datagram::{self, DATAGRAM_BYTES, FIRST_COOKIE, RESET};
 use super::encode;
 use super::link::{FREE_INPUT_BYTES, Link, RETRY_INTERVAL};
 use super::outbound::WINDOW;
-use crate::codec::structures::{ControlCommand, ExceptionResponse, JavaException, Throwable};
-use crate::codec::{Structure, WireFormat};
 
 const COOKIE: u32 = FIRST_COOKIE + 7;
 

@@ -12,7 +12,8 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
-use corriere_store::fs::{CrashMode, FileSystem, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
+use corriere_store::fs::FileSystem;
 use corriere_store::{
     Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered,
     RemoveReason, StoreOperation, StoreTransaction, StoredId,

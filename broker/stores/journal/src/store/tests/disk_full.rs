@@ -1,8 +1,8 @@
 //! Tests that a full store rejects sends, uses its reserved space for other writes, and reports when space is
 //! available again.
 
+use corriere_simulation::{Fault, Operation};
 use corriere_store::DispatchMark;
-use corriere_store::fs::{Fault, Operation};
 
 use super::*;
 use crate::index::SizeEstimate;

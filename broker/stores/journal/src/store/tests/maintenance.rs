@@ -1,6 +1,6 @@
 //! Tests journal compaction and index paging, including their effect on disk usage.
 
-use corriere_store::fs::{Fault, Operation};
+use corriere_simulation::{Fault, Operation};
 use corriere_store::{CompletionHint, RecoveredMessage};
 
 use super::threads::wait_until;

@@ -23,7 +23,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
-use corriere_store::fs::{CrashMode, SimFileSystem};
+use corriere_simulation::{CrashMode, SimFileSystem};
 use corriere_store::{
     Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
 };

@@ -2,7 +2,8 @@
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 
-use corriere_store::fs::{Disk, Fault, Operation};
+use corriere_simulation::{Fault, Operation};
+use corriere_store::fs::Disk;
 
 use super::*;
 

@@ -1,0 +1,59 @@
+//! The errors of an application's embedded broker.
+
+use std::error::Error as StdError;
+
+use corriere_config::Location;
+use corriere_container::application::Error;
+use corriere_core::provider::ProviderError;
+
+/// Why the embedded broker could not start, has stopped or is not there. An application reports it as
+/// [`Error::Extension`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BrokerError {
+    /// The application has no embedded broker.
+    #[error("this application has no embedded broker; add a `[broker]` table to its configuration")]
+    NotConfigured,
+    /// The broker failed to start.
+    #[error("cannot start the embedded broker: {0}")]
+    Start(#[source] corriere_broker::StartError),
+    /// The journal could not be opened.
+    #[error("{location}: cannot open the message store: {source}")]
+    Store {
+        /// The location of the configuration key that sets the data directory.
+        location: Location,
+        /// The underlying error.
+        source: Box<corriere_journal::OpenError>,
+    },
+    /// The SQL message store could not be opened.
+    #[cfg(feature = "sql")]
+    #[error("{location}: cannot open the message store: {source}")]
+    SqlStore {
+        /// The location of the configuration key that sets the database URL.
+        location: Location,
+        /// The underlying error.
+        source: Box<corriere_sql_store::SqlStoreError>,
+    },
+    /// A listen address could not be bound.
+    #[cfg(feature = "openwire")]
+    #[error("{location}{}", crate::bind_error::describe_bind_error(location, error))]
+    Listen {
+        /// The location of the configuration key that sets the listen address.
+        location: Location,
+        /// The bind error. It is not exposed through `Error::source`, because its message may contain a
+        /// secret from an environment variable.
+        error: Box<corriere_net::BindError>,
+    },
+    /// The broker failed at runtime and has stopped.
+    #[error("the embedded broker failed: {0}")]
+    Failed(#[source] ProviderError),
+    /// The standalone broker's member of a replicated cluster has stopped, for example because its disk is full.
+    #[error("this member of the cluster has stopped: {0}")]
+    MemberFailed(Box<dyn StdError + Send + Sync>),
+}
+
+impl From<BrokerError> for Error {
+    fn from(error: BrokerError) -> Self {
+        Self::Extension(Box::new(error))
+    }
+}

@@ -1,0 +1,104 @@
+//! Registers the embedded broker with the container, and lets an application reach it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_trait::async_trait;
+use corriere_broker::Broker;
+use corriere_config::{ConfigErrors, Configuration, Location, Setting, unknown_name};
+use corriere_container::application::{Application, Error};
+use corriere_container::extension::{
+    Extension, NamedFactory, Phase, Planned, RunningExtension, Startup, vm_name,
+};
+
+use crate::BrokerError;
+use crate::cluster::Cluster;
+use crate::config::EmbeddedBrokerConfig;
+use crate::embedded::EmbeddedBroker;
+
+/// Adds the embedded broker to [`Application`]. It is in the prelude.
+pub trait BrokerAccess {
+    /// Returns the embedded broker, for admin operations such as
+    /// `app.broker()?.queue("DLQ.orders")?.retry(all).await?`.
+    ///
+    /// # Errors
+    /// Fails with [`BrokerError::NotConfigured`] if the application has no embedded broker.
+    fn broker(&self) -> Result<&Broker, Error>;
+
+    /// Returns the URLs the embedded broker listens on, such as `tcp://127.0.0.1:61616`. Port 0 is replaced
+    /// by the assigned port. The list is empty if `broker.listen` is not set.
+    fn listen_urls(&self) -> Vec<String>;
+
+    /// Returns the URL of the web console and admin API, or `None` if `broker.admin` is unset or `"off"`. A
+    /// configured port of 0 is replaced by the actual port.
+    #[cfg(feature = "admin")]
+    fn admin_url(&self) -> Option<String>;
+}
+
+impl BrokerAccess for Application {
+    fn broker(&self) -> Result<&Broker, Error> {
+        Ok(&self.extension::<EmbeddedBroker>().ok_or(BrokerError::NotConfigured)?.broker)
+    }
+
+    fn listen_urls(&self) -> Vec<String> {
+        self.extension().map(EmbeddedBroker::listen_urls).unwrap_or_default()
+    }
+
+    #[cfg(feature = "admin")]
+    fn admin_url(&self) -> Option<String> {
+        Some(self.extension::<EmbeddedBroker>()?.admin.as_ref()?.server.url().to_owned())
+    }
+}
+
+struct Host;
+
+inventory::submit!(&Host as &dyn Extension);
+
+#[async_trait]
+impl Extension for Host {
+    fn phase(&self) -> Phase {
+        Phase::Provider
+    }
+
+    fn add_default_provider(&self, configuration: &mut Configuration) {
+        // A unique name lets several applications run in one process, as they do in parallel tests.
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+        let name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
+        EmbeddedBrokerConfig { name, ..EmbeddedBrokerConfig::default() }.add_to(configuration);
+    }
+
+    fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors) {
+        let table = plan.configuration.table::<EmbeddedBrokerConfig>();
+        check_reachable(table, plan.factories, problems);
+        if let Some(table) = table {
+            let cluster = plan.arguments.get::<Arc<dyn Cluster>>();
+            EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
+        }
+    }
+
+    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+        let Some(table) = startup.configuration.table() else { return Ok(None) };
+        Ok(Some(Box::new(EmbeddedBroker::start(table, startup).await?)))
+    }
+}
+
+/// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker. Listeners
+/// that use such a URL would wait forever to connect.
+fn check_reachable(
+    table: Option<&EmbeddedBrokerConfig>,
+    factories: &[NamedFactory],
+    problems: &mut ConfigErrors,
+) {
+    let mut running = Broker::running();
+    running.extend(table.map(|table| table.name.clone()));
+    for NamedFactory { name, factory, location } in factories {
+        if let Some(broker) = vm_name(factory.url())
+            && !running.iter().any(|running| running == broker)
+        {
+            let key = || Location::in_code(format!("connection_factories.{name}"));
+            let location = location.clone().unwrap_or_else(key);
+            let named = Setting { value: broker.to_owned(), location };
+            problems.push(unknown_name("local broker", &named, running.clone()));
+        }
+    }
+}

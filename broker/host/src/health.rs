@@ -1,0 +1,68 @@
+//! The health and the metrics of a running broker and its bridges.
+
+use corriere_broker::Broker;
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use futures_util::FutureExt;
+
+#[derive(Debug)]
+pub(crate) struct BrokerHealth {
+    pub(crate) broker: Broker,
+    /// The configured bridges, with their component names.
+    #[cfg(feature = "bridge")]
+    pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
+    #[cfg(feature = "discovery")]
+    pub(crate) discovered_bridges:
+        std::sync::Arc<parking_lot::Mutex<crate::bridge_totals::DiscoveredBridges>>,
+    #[cfg(feature = "metrics")]
+    pub(crate) metrics: parking_lot::Mutex<crate::metrics::BrokerMetrics>,
+}
+
+#[cfg(feature = "bridge")]
+impl BrokerHealth {
+    /// Returns the configured and the discovered bridges, with their component names.
+    pub(crate) fn all_bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
+        let bridges = self.bridges.iter().cloned();
+        #[cfg(feature = "discovery")]
+        let bridges = bridges.chain(self.discovered_bridges.lock().statuses.clone());
+        bridges.collect()
+    }
+}
+
+impl HealthIndicator for BrokerHealth {
+    fn check(&self, probe: Probe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)> {
+        let mut components = Vec::new();
+        if !is_running || matches!(probe, Probe::Named(_)) {
+            return components;
+        }
+        let health = match self.broker.failed().now_or_never() {
+            Some(error) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+            None => ComponentHealth::UP,
+        };
+        components.push(("broker".to_owned(), health));
+        // A broker still serves its own clients while another broker is unreachable.
+        #[cfg(feature = "bridge")]
+        for (name, bridge) in self.all_bridges() {
+            let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
+            components.push((name, bridge.problem().map_or(ComponentHealth::UP, degraded)));
+        }
+        components
+    }
+
+    #[cfg(feature = "metrics")]
+    fn sample_metrics(&self, is_running: bool) {
+        if !is_running {
+            return;
+        }
+        #[cfg(feature = "bridge")]
+        for (component, bridge) in &self.bridges {
+            let mut totals = crate::bridge_totals::BridgeTotals::default();
+            totals.add(bridge);
+            totals.record(component.strip_prefix("bridges.").unwrap_or(component));
+        }
+        #[cfg(feature = "discovery")]
+        for (name, totals) in &self.discovered_bridges.lock().totals {
+            totals.record(name);
+        }
+        self.metrics.lock().sample(&self.broker);
+    }
+}

@@ -1,0 +1,145 @@
+//! The interface through which a crate above this one takes part in an application's life.
+//!
+//! The embedded broker and the management endpoint are extensions. An [`Extension`] registers itself with `inventory`, so
+//! linking its crate is enough. It declares its own configuration table with [`corriere_config::ExternalTable`].
+//!
+//! ```text
+//! add_defaults → check → start → (beans, listeners) → application_started → … → (listeners, beans) → stop
+//! ```
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::future::pending;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Clock;
+use futures_core::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::select_all;
+use tokio_util::sync::CancellationToken;
+
+use crate::application::{Application, Error};
+pub use crate::application::{NamedFactory, Signals, check_address, vm_name};
+use crate::config::{ConfigErrors, Configuration, Document};
+use crate::observability::Health;
+
+/// A part of an application that another crate supplies. Register it with `inventory::submit!(&X as &dyn Extension)`.
+#[async_trait]
+pub trait Extension: Sync {
+    /// Returns the extension's place in the order of startup.
+    fn phase(&self) -> Phase;
+
+    /// Lets the extension configure a provider for an application that has no connection factory.
+    fn add_default_provider(&self, _configuration: &mut Configuration) {}
+
+    /// Reports the errors that can be found without starting anything.
+    fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors);
+
+    /// Starts the extension, or returns `None` if the configuration does not ask for it. The future may be cancelled.
+    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error>;
+}
+
+inventory::collect!(&'static dyn Extension);
+
+/// The order in which extensions start. All start before the beans, and stop after them in reverse order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    /// Health checks and metrics, which must answer while a provider recovers its messages.
+    Management,
+    /// A provider that runs inside the application.
+    Provider,
+}
+
+/// An extension that has started. Dropping it stops it abruptly.
+#[async_trait]
+pub trait RunningExtension: Any + Debug + Send + Sync {
+    /// Called once, when the beans exist and the listeners have started.
+    fn application_started(&self, _application: &Application) {}
+
+    /// Returns a future that completes if the extension fails for good, also if that happens while it stops.
+    fn failure(&self) -> BoxFuture<'static, Error> {
+        Box::pin(pending())
+    }
+
+    /// Stops the extension gracefully.
+    async fn stop(self: Box<Self>);
+}
+
+/// The validated settings of an application that has not started.
+#[derive(Debug)]
+pub struct Planned<'a> {
+    pub configuration: &'a Configuration,
+    /// The factories that the application will connect with. Empty under the test kit, which replaces their URLs.
+    pub factories: &'a [NamedFactory],
+    pub arguments: &'a Arguments,
+}
+
+/// What an extension gets to start with.
+#[derive(Debug)]
+pub struct Startup<'a> {
+    pub configuration: &'a Configuration,
+    /// The source of `configuration`, for an extension that reloads its settings.
+    pub document: &'a Document,
+    /// The ids with which to read `document`.
+    pub listener_ids: &'a [&'static str],
+    pub arguments: &'a Arguments,
+    pub clock: &'a Clock,
+    /// Accepts the extension's [`HealthIndicator`](crate::observability::HealthIndicator)s.
+    pub health: &'a Health,
+    /// The extension cancels this token when it begins to wait for another process, as a standby does. A shutdown signal
+    /// may then end the startup.
+    pub standby: &'a CancellationToken,
+}
+
+/// The values that the program gives to its extensions, by type.
+#[derive(Debug, Default)]
+pub struct Arguments(pub(crate) Vec<Arc<dyn Any + Send + Sync>>);
+
+impl Arguments {
+    #[must_use]
+    pub fn get<T: Any>(&self) -> Option<&T> {
+        self.0.iter().find_map(|argument| argument.downcast_ref())
+    }
+}
+
+/// Returns the extensions that are linked into the program, in the order in which they start.
+pub(crate) fn linked() -> Vec<&'static dyn Extension> {
+    let mut extensions: Vec<_> = inventory::iter::<&dyn Extension>().copied().collect();
+    extensions.sort_by_key(|extension| extension.phase());
+    extensions
+}
+
+/// An application's running extensions, in the order in which they stop or are dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Extensions(pub(crate) Vec<Box<dyn RunningExtension>>);
+
+impl Extensions {
+    pub(crate) async fn start(startup: &Startup<'_>) -> Result<Self, Error> {
+        let mut started = Self::default();
+        for extension in linked() {
+            if let Some(running) = extension.start(startup).await? {
+                started.0.insert(0, running);
+            }
+        }
+        Ok(started)
+    }
+
+    pub(crate) fn get<T: RunningExtension>(&self) -> Option<&T> {
+        self.0.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
+    }
+
+    /// Returns a future of the first failure of any extension.
+    pub(crate) fn failure(&self) -> BoxFuture<'static, Error> {
+        if self.0.is_empty() {
+            return Box::pin(pending());
+        }
+        Box::pin(select_all(self.0.iter().map(|extension| extension.failure())).map(|(error, ..)| error))
+    }
+
+    pub(crate) async fn stop(self) {
+        for extension in self.0 {
+            extension.stop().await;
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Errors about a Cargo feature of `corriere` that the program was built without.
+
+/// Returns the predicate of an error about something that needs `feature`, with the line for `Cargo.toml`.
+#[must_use]
+pub fn required(feature: &str) -> String {
+    format!(
+        "requires the `{feature}` feature; add it in Cargo.toml: \
+         corriere = {{ path = \"../corriere\", features = [\"{feature}\"] }}"
+    )
+}
+
+/// Returns the feature that adds the provider for the URL scheme `scheme`, which must be in lower case.
+pub(crate) fn of_scheme(scheme: &str) -> Option<&'static str> {
+    Some(match scheme {
+        "vm" => "embedded",
+        "tcp" | "nio" => "openwire",
+        "ssl" | "nio+ssl" => "tls",
+        "discovery" => "discovery",
+        "kafka" | "kafka+ssl" => "kafka",
+        "nats" | "nats+ssl" => "nats",
+        "rabbitmq" | "rabbitmq+ssl" => "rabbitmq",
+        _ => return None,
+    })
+}
+
+/// Returns the feature that a database URL most likely needs.
+#[must_use]
+pub fn of_database_url(url: &str) -> &'static str {
+    match url.split(':').next() {
+        Some("sqlite") => "sqlite",
+        Some("mysql" | "mariadb") => "mysql",
+        _ => "postgres",
+    }
+}
