@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
 use crate::programs::{install_from_conda_forge, succeeds};
+use crate::slow::SLOW_TESTS;
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
 use crate::{book, deny, dist};
@@ -110,28 +111,15 @@ const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
-    install_packages(shell)?;
-    thread::scope(|scope| {
-        // Maven mostly waits for downloads, so it runs beside the other steps.
-        let (maven_shell, target) = (shell.clone(), workspace.metadata.target_directory.as_std_path());
-        let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
-        deny::run(workspace)?;
-        book::run(workspace)?;
-        install_nats(workspace)?;
-        install_node_packages(shell)?;
-        build_axis_transport(workspace)?;
-        downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
-    })?;
+    install_peers(workspace)?;
+    deny::run(workspace)?;
+    book::run(workspace)?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
-        let mut ignored = tier.cargo_test(workspace).args([
-            "--",
-            "--ignored",
-            "--skip",
-            ARTEMIS_TEST,
-            "--skip",
-            OTHER_CLUSTERS_TESTS,
-        ]);
+        let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
+        for name in SLOW_TESTS.iter().chain([&ARTEMIS_TEST, &OTHER_CLUSTERS_TESTS]) {
+            ignored = ignored.args(["--skip", name]);
+        }
         if shell.var_os(ORDERS_VARIABLE).is_none() {
             eprintln!(
                 "warning: skipping the tests on the Northwind orders, because {ORDERS_VARIABLE} is not set"
@@ -141,6 +129,21 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
     dist::test(workspace)
+}
+
+/// Installs the servers and clients that the ignored tests start, if they are missing.
+pub(crate) fn install_peers(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
+    install_packages(shell)?;
+    thread::scope(|scope| {
+        // Maven mostly waits for downloads, so it runs beside the other steps.
+        let (maven_shell, target) = (shell.clone(), workspace.metadata.target_directory.as_std_path());
+        let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
+        install_nats(workspace)?;
+        install_node_packages(shell)?;
+        build_axis_transport(workspace)?;
+        downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+    })
 }
 
 /// Runs the conformance suite on Artemis.

@@ -12,6 +12,7 @@ mod modules;
 mod package;
 mod platforms;
 mod programs;
+mod slow;
 mod soak;
 mod source;
 mod tiers;
@@ -43,7 +44,7 @@ enum Task {
     Dist(dist::Options),
     /// Package the crates, and type-check a new project against the packages. `soak` does this too.
     Package,
-    /// Run the randomized tests with many seeds, then a long chaos test.
+    /// Run the broker's slow tests, the randomized tests with many seeds, and then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
     #[command(disable_help_flag = true)]

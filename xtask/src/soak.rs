@@ -8,7 +8,7 @@ use clap::Args;
 
 use crate::interop::{self, CHAOS_SECONDS_VAR};
 use crate::workspace::Workspace;
-use crate::{checks, dist, package, platforms};
+use crate::{checks, dist, package, platforms, slow};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
 const SEED_VAR: &str = "CORRIERE_SEED";
@@ -52,6 +52,9 @@ pub(crate) struct Options {
     /// Run only the test of the Helm chart.
     #[arg(long, conflicts_with = "only_mixed")]
     only_chart: bool,
+    /// Run only the slow tests of the broker's features, which CI leaves out.
+    #[arg(long, conflicts_with_all = ["only_mixed", "only_chart"])]
+    only_slow: bool,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
@@ -59,6 +62,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         *options;
     if only_chart {
         return dist::test_chart(workspace);
+    }
+    if options.only_slow {
+        return slow::run(workspace);
     }
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     if only_mixed {
@@ -128,6 +134,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
 
     if minutes > 0 {
+        slow::run(workspace)?;
+
         eprintln!("\n==> quotas with a backlog of a million messages");
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
         workspace.cargo_test().args(test).envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]).run()?;

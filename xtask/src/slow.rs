@@ -1,0 +1,72 @@
+//! The slow tests of the broker's features, which `cargo xtask soak` runs instead of `interop`.
+//!
+//! These features rarely change. CI keeps one check of each protocol and peer, and a short form of each kind of fault.
+
+use anyhow::Result;
+
+use crate::interop;
+use crate::workspace::{Workspace, run_tests};
+
+/// The names of the test functions. All are marked `#[ignore]`.
+pub(crate) const SLOW_TESTS: &[&str] = &[
+    // Larger forms of tests that `cargo test` runs.
+    "all_messages_can_be_consumed_when_a_real_disk_is_full",
+    "delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts",
+    "long_workloads_with_repeated_crashes_cover_every_event",
+    "many_random_operation_sequences_never_reorder_or_starve_messages",
+    "random_operation_sequences_cover_every_event",
+    "replay_handles_a_flip_of_every_bit_in_the_journal_tail",
+    "replay_handles_a_truncation_at_every_byte_of_the_journal_tail",
+    "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
+    "transaction_of_100k_messages_is_atomic",
+    // Comparisons with ActiveMQ.
+    "activemq_5_client_passes_its_part_of_the_suite_against_both_brokers",
+    "activemq_passes_every_stomp_scenario",
+    "bitronix_recovers_after_activemq_is_killed",
+    "java_test_suite_passes_against_activemq",
+    "java_test_suite_passes_against_an_in_memory_broker_with_the_activemq_preset",
+    "random_selectors_evaluate_to_the_same_result_as_in_activemq",
+    "translated_configuration_routes_and_authorizes_as_the_original_does",
+    // Each pair of protocols.
+    "delayed_dead_lettered_and_routed_messages_can_be_forwarded_between_any_two_protocols",
+    "ids_destinations_and_reply_addresses_survive_a_round_trip_between_any_two_protocols",
+    "rollback_keeps_the_order_and_flags_only_the_received_message_on_every_protocol",
+    // Networks of brokers.
+    "durable_subscriptions_create_lasting_demand_to_and_from_activemq",
+    "forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander",
+    "java_failover_client_moves_to_a_broker_that_it_has_learned_of",
+    "queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmation",
+    "topic_message_that_is_repeated_to_activemq_keeps_its_original_id",
+    "typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_flagged_duplicate",
+    "virtual_topic_message_reaches_each_consumer_on_activemq_once",
+    // Takeovers.
+    "rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated",
+    "rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times",
+    // Operations.
+    "change_in_the_directory_disconnects_only_the_affected_users",
+    "directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling",
+    "every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data",
+];
+
+pub(crate) fn run(workspace: &Workspace) -> Result<()> {
+    eprintln!("\n==> the slow tests of the broker");
+    interop::install_peers(workspace)?;
+    run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A name that matches nothing would move a renamed test back into CI, and out of the soak.
+    #[test]
+    fn each_slow_test_exists() {
+        let workspace = Workspace::load().unwrap();
+        let files =
+            ["broker", "tests"].into_iter().flat_map(|directory| workspace.rust_files(directory).unwrap());
+        let source: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
+        for name in SLOW_TESTS {
+            assert!(source.contains(&format!("fn {name}(")), "`{name}` is not a test");
+        }
+    }
+}
