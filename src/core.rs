@@ -16,7 +16,7 @@
 //!     let orders = Destination::queue("orders")?;
 //!
 //!     let producer = session.create_producer(Some(&orders)).await?;
-//!     producer.send(&Message::text("tea")).await?;
+//!     producer.send(&Message::from_text("tea")).await?;
 //!
 //!     let consumer = session.create_consumer(&orders).await?;
 //!     let delivery = consumer.receive().await?.expect("the consumer is open");

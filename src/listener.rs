@@ -28,7 +28,7 @@ pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{
     AckMode, AckModeError, Batch, Concurrency, ConcurrencyError, Disposition, FromDelivery, FromHeader,
     IntoHandler, IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError, Outcome,
-    OutgoingReply, Payload, Reply, secs,
+    OutgoingReply, Payload, Reply, Shutdown, ShuttingDown, secs,
 };
 
 /// Marker types that select a [`FromDelivery`] implementation.

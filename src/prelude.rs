@@ -11,7 +11,7 @@ pub use corriere_container::job::Occurrence;
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{
     Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
-    Reply, secs,
+    Reply, Shutdown, ShuttingDown, secs,
 };
 #[cfg(feature = "sql")]
 pub use corriere_container::saga::Saga;

@@ -153,7 +153,7 @@ fn channel(destination: &Destination) -> (String, Value) {
 fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
     let formats = ["application/json", "application/xml", "application/vnd.msgpack"];
     let mut supported = formats.into_iter().filter(|format| {
-        let mut message = Message::text("");
+        let mut message = Message::from_text("");
         message.set_property(Properties::CONTENT_TYPE, *format).is_ok()
             && converter.matches_content_type(&message)
     });

@@ -1,35 +1,15 @@
 //! What the test kit may do to an application beyond the public API.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use corriere_core::Destination;
 use tracing::Subscriber;
 
 use crate::application::{ApplicationBuilder, SAGA_DATABASE_KEY, saga_database_url};
+pub use crate::application::{Harness, TEST_SCHEME};
 use crate::beans::Bean;
-use crate::listener_container::{DeliveryObserver, ListenerContainer};
+use crate::listener_container::ListenerContainer;
 use crate::observability::logging;
-
-/// The URL scheme of the test kit's provider. The application treats it like `vm:`.
-pub const TEST_SCHEME: &str = "test";
-
-/// Takes the place of the application's extensions, which then do not start.
-#[derive(Debug)]
-pub struct Harness {
-    /// The URL to which every configured connection factory connects instead. Each keeps its options.
-    pub url: String,
-    /// The observer that every listener container notifies of its deliveries.
-    pub observer: Arc<dyn DeliveryObserver>,
-}
-
-impl Harness {
-    /// Attaches the harness to `builder`. The beans registered so far become fakes, which replace the matching beans of the
-    /// configuration.
-    pub fn attach(self, builder: ApplicationBuilder) -> ApplicationBuilder {
-        builder.with_harness(self)
-    }
-}
 
 /// Registers a bean that outlives the application. Without a `name`, it is named after its type.
 pub fn share_bean<T: Send + Sync + 'static>(

@@ -6,8 +6,6 @@ pub mod asyncapi;
 pub mod beans;
 pub mod config;
 #[doc(hidden)]
-pub mod extension;
-#[doc(hidden)]
 pub mod harness;
 pub mod job;
 pub mod listener;
@@ -16,6 +14,9 @@ pub mod middleware;
 pub mod observability;
 #[cfg(feature = "sql")]
 pub mod saga;
+
+#[doc(hidden)]
+pub use application::extension;
 
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]

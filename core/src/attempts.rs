@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::provider::CauseKind;
-use crate::redelivery::RedeliveryPolicy;
+use crate::redelivery::{RedeliveryPolicy, RetryScope};
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
 ///
@@ -93,9 +93,40 @@ impl Attempts {
     }
 }
 
+impl RedeliveryPolicy {
+    /// Returns whether a consumer receives nothing else while a message waits for its redelivery. Every provider
+    /// follows this rule. Otherwise a listener's message holds back only its own group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn blocks_consumer(&self, cause: CauseKind, is_grouped: bool) -> bool {
+        if self.non_blocking {
+            return false;
+        }
+        // Back pressure slows the worker down, because the next message would meet it too. A saga also relies on
+        // that to keep an instance's order while its database is away.
+        if cause == CauseKind::Resource {
+            return true;
+        }
+        match self.scope {
+            RetryScope::Consumer => true,
+            RetryScope::GroupOrConsumer => !is_grouped,
+            RetryScope::Group => !is_grouped && cause == CauseKind::Overtaken,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn back_pressure_holds_back_other_groups_but_a_failure_does_not() {
+        for scope in [RetryScope::GroupOrConsumer, RetryScope::Group] {
+            let policy = RedeliveryPolicy { scope, ..RedeliveryPolicy::default() };
+            assert!(policy.blocks_consumer(CauseKind::Resource, true));
+            assert!(!policy.blocks_consumer(CauseKind::Failure, true));
+        }
+    }
 
     #[test]
     fn only_failures_of_the_message_count_towards_the_limit() {

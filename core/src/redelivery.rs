@@ -27,7 +27,24 @@ pub struct RedeliveryPolicy {
     /// failed together (ActiveMQ's collision avoidance). Default: 0.
     pub jitter_percent: u8,
     /// Whether later messages may overtake a message that is waiting for redelivery. Default: `false`.
+    ///
+    /// In a listener, a message group always keeps its order, and this applies only to ungrouped messages.
     pub non_blocking: bool,
+    /// The order that the consumer has been promised.
+    #[doc(hidden)]
+    pub scope: RetryScope,
+}
+
+/// The messages that wait behind a failed one, from the widest set to the narrowest. A listener container chooses it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RetryScope {
+    /// All messages of the consumer, as in ActiveMQ's client. This applies to every consumer that is not a listener.
+    #[default]
+    Consumer,
+    /// The message's group. An ungrouped message holds back the consumer.
+    GroupOrConsumer,
+    /// The message's group. An ungrouped message holds back nothing.
+    Group,
 }
 
 impl Default for RedeliveryPolicy {
@@ -40,6 +57,7 @@ impl Default for RedeliveryPolicy {
             maximum_delay: None,
             jitter_percent: 0,
             non_blocking: false,
+            scope: RetryScope::Consumer,
         }
     }
 }
@@ -63,6 +81,9 @@ pub struct RedeliveryOverrides {
     pub jitter_percent: Option<u8>,
     /// See [`RedeliveryPolicy::non_blocking`].
     pub non_blocking: Option<bool>,
+    /// Narrows the scope of the base policy.
+    #[doc(hidden)]
+    pub scope: RetryScope,
 }
 
 impl RedeliveryOverrides {
@@ -87,6 +108,7 @@ impl RedeliveryOverrides {
             maximum_delay: self.maximum_delay.or(base.maximum_delay),
             jitter_percent: self.jitter_percent.or(base.jitter_percent),
             non_blocking: self.non_blocking.or(base.non_blocking),
+            scope: self.scope.max(base.scope),
         }
     }
 
@@ -101,6 +123,7 @@ impl RedeliveryOverrides {
             maximum_delay: self.maximum_delay.unwrap_or(policy.maximum_delay),
             jitter_percent: self.jitter_percent.unwrap_or(policy.jitter_percent),
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
+            scope: self.scope.max(policy.scope),
         }
     }
 }
@@ -115,6 +138,7 @@ impl From<RedeliveryPolicy> for RedeliveryOverrides {
             maximum_delay: Some(policy.maximum_delay),
             jitter_percent: Some(policy.jitter_percent),
             non_blocking: Some(policy.non_blocking),
+            scope: policy.scope,
         }
     }
 }

@@ -21,6 +21,12 @@ static SYSTEM: LazyLock<SystemClock> = LazyLock::new(|| SystemClock::new(Instant
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
+    /// Returns the milliseconds since 1970 as the signed integer that SQL and Java use, saturating on overflow.
+    #[must_use]
+    pub fn as_millis(self) -> i64 {
+        i64::try_from(self.0).unwrap_or(i64::MAX)
+    }
+
     /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn saturating_add(self, duration: Duration) -> Self {
@@ -38,6 +44,14 @@ impl From<SystemTime> for Timestamp {
     /// Converts a system time. A time before 1970 becomes zero.
     fn from(time: SystemTime) -> Self {
         Self(milliseconds(time.duration_since(UNIX_EPOCH).unwrap_or_default()))
+    }
+}
+
+impl From<Timestamp> for SystemTime {
+    /// Converts to the type that `chrono`, `time` and `jiff` accept. A time after the year 9999 becomes its end.
+    fn from(time: Timestamp) -> Self {
+        const END_OF_9999_MILLIS: u64 = 253_402_300_799_999;
+        UNIX_EPOCH + Duration::from_millis(time.0.min(END_OF_9999_MILLIS))
     }
 }
 

@@ -84,6 +84,6 @@ async fn main() -> anyhow::Result<()> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
     let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;
     tracing::info!("shop is listening on http://{}", socket.local_addr()?);
-    // On SIGTERM, the HTTP requests finish first. The listeners stop next, and the broker stops last.
+    // On SIGTERM, the HTTP requests and the running handlers finish within one deadline. The broker stops last.
     Ok(app.run_with(|shutdown| axum::serve(socket, router).with_graceful_shutdown(shutdown)).await?)
 }

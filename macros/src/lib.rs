@@ -31,9 +31,10 @@ use proc_macro::TokenStream;
 /// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
 /// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
 /// | `send_to` | The reply destination for requests without `JMSReplyTo`. |
+/// | `inherit_group` | Whether a returned message gets its input's message group or Kafka key, unless it has its own or answers a request. Default: `true`. |
 /// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
-/// | `redelivery(maximum_redeliveries, initial_delay, …)` | Overrides for the keys of `[broker.redelivery]`. |
+/// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
 /// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
@@ -139,7 +140,7 @@ pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> Token
 ///
 /// | Key | Description |
 /// | --- | --- |
-/// | `cron` or `every` | A cron expression with an optional first field for the second, or a period that counts from 1970. Exactly one of the two is required. |
+/// | `cron` or `every` | A cron expression as in Spring, where the first field, the second, is optional, or a period that counts from 1970. Exactly one of the two is required. |
 /// | `zone` | The time zone of `cron`, such as `"Europe/Rome"` or `"system"`. Default: `"UTC"`. |
 /// | `allow_overlap` | Lets runs overlap. By default, the occurrences that pass during a run collapse into one. |
 /// | `data_source` | The data source through which the instances coordinate, if there are several. |

@@ -66,7 +66,7 @@ pub fn failure_reply(request: &Message, reason: &str) -> Option<Message> {
     if !is_request(request) {
         return None;
     }
-    let mut reply = Message::text("");
+    let mut reply = Message::from_text("");
     reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
     let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
     reply.properties_mut_unchecked().set_unchecked(FAILURE, Value::String(reason.into()));

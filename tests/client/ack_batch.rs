@@ -324,7 +324,7 @@ async fn batched_acks_are_flushed_before_a_message_is_reported_as_expired() {
     let fixture = Fixture::optimized(2).await;
     let options = corriere_core::SendOptions::default().with_time_to_live(Duration::from_secs(1));
     let sender = fixture.broker.session(Auto).await;
-    let message = corriere_core::Message::text("brief");
+    let message = corriere_core::Message::from_text("brief");
     sender.send(&fixture.destination, &message, &options).await.unwrap();
     receive_summaries(&fixture.consumer, 2).await;
     let clock = &fixture.broker.clock;

@@ -16,7 +16,7 @@ async fn admin_operations_fail_for_an_unknown_queue_or_a_stopped_broker() {
     let orders = broker.broker.queue("orders.europe").unwrap();
     let session = broker.session(Auto).await;
     broker.broker.stop();
-    assert!(session.send(&queue("q"), &Message::text("late"), &SendOptions::default()).await.is_err());
+    assert!(session.send(&queue("q"), &Message::from_text("late"), &SendOptions::default()).await.is_err());
     let error = or_timeout(orders.purge(all)).await.unwrap_err().to_string();
     assert!(error.contains("stopped"), "{error}");
 }

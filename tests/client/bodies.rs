@@ -30,7 +30,7 @@ async fn bodies_up_to_64_mib_are_intact_after_redelivery_and_dead_lettering() {
     let dlq_consumer = sender.create_consumer(&queue("DLQ.q")).await.unwrap();
     for size in [0, 1, 10_000_000, 64 * MIB] {
         let body = bytes(size);
-        let message = Message::bytes(body.clone());
+        let message = Message::from_bytes(body.clone());
         or_timeout(sender.send(&q, &message, &SendOptions::default())).await.unwrap();
         for count in 1..=3 {
             let delivery = next(&consumer).await;
@@ -57,7 +57,7 @@ async fn large_messages_are_distributed_between_two_consumers() {
     let body = bytes(10 * MIB);
     let send = async {
         for _ in 0..8 {
-            sender.send(&q, &Message::bytes(body.clone()), &SendOptions::default()).await.unwrap();
+            sender.send(&q, &Message::from_bytes(body.clone()), &SendOptions::default()).await.unwrap();
             assert!(broker.broker.memory_used() <= 32 * MIB as u64);
         }
     };

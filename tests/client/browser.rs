@@ -123,7 +123,7 @@ async fn browser_skips_expired_messages() {
     let q = queue("q");
     let session = broker.session(Auto).await;
     let short_ttl = SendOptions::default().with_time_to_live(Duration::from_secs(5));
-    session.send(&q, &Message::text("m1"), &short_ttl).await.unwrap();
+    session.send(&q, &Message::from_text("m1"), &short_ttl).await.unwrap();
     send_text(&session, &q, "m2").await;
     let mut browser = session.create_browser(&q).await.unwrap();
     broker.clock.advance(Duration::from_secs(6));

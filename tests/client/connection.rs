@@ -133,7 +133,7 @@ async fn close_cascades_to_sessions_producers_and_consumers() {
     assert_closed(connection.create_session(Auto).await.unwrap_err());
     assert_closed(auto.create_consumer(&q).await.unwrap_err());
     assert_closed(auto.create_producer(None).await.unwrap_err());
-    assert_closed(producer.send(&Message::text("late")).await.unwrap_err());
+    assert_closed(producer.send(&Message::from_text("late")).await.unwrap_err());
     assert_closed(consumer.receive().await.unwrap_err());
     assert_closed(transacted.commit().await.unwrap_err());
 
@@ -227,7 +227,7 @@ async fn dropping_all_handles_releases_broker_resources() {
     broker.send(&t, ["no subscriber"]).await;
     let received = receive_summaries(&consumer, 2).await;
     assert_eq!(received, first_deliveries(1..=2));
-    producer.send(&Message::text("never committed")).await.unwrap();
+    producer.send(&Message::from_text("never committed")).await.unwrap();
     // Drop the connection and session before the producer and consumers.
     drop((connection, session));
     drop((subscriber, producer));
@@ -264,7 +264,7 @@ async fn unpolled_future_has_no_effect() {
     let connection = broker.connect().await;
     let session = connection.create_session(Auto).await.unwrap();
     drop(session.create_consumer(&q));
-    let (message, options) = (Message::text("unsent"), corriere_core::SendOptions::default());
+    let (message, options) = (Message::from_text("unsent"), corriere_core::SendOptions::default());
     drop(session.send(&q, &message, &options));
     drop(connection.create_session(Transacted));
     assert_eq!(broker.broker.counts(&q), None);
@@ -291,7 +291,7 @@ async fn pending_receives_fail_when_the_broker_stops() {
         assert_eq!(outcome.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
     }
     assert!(!connection.is_open());
-    let error = session.send(&q, &Message::text("late"), &corriere_core::SendOptions::default()).await;
+    let error = session.send(&q, &Message::from_text("late"), &corriere_core::SendOptions::default()).await;
     assert_eq!(error.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
     assert_eq!(session.acknowledge().await.unwrap_err(), Error::Provider(ProviderError::ConnectionLost));
     eventually("the log", || {

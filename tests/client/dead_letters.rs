@@ -33,7 +33,7 @@ async fn resent_dead_letter_gets_a_new_delivery_count_and_failure_cause() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;
-    let first_id = session.send(&q, &Message::text("m1"), &SendOptions::default()).await.unwrap();
+    let first_id = session.send(&q, &Message::from_text("m1"), &SendOptions::default()).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
     let cause = Cause::failure("E1").with_listener(Some("on_order".into()));
     exhaust_redeliveries(&consumer, &cause).await;
@@ -65,7 +65,7 @@ async fn expired_message_can_expire_again_after_it_is_resent_from_the_dlq() {
     let (q, dlq) = (queue("q"), queue("DLQ.q"));
     let session = broker.session(Auto).await;
     let short = SendOptions::default().with_time_to_live(Duration::from_secs(1));
-    session.send(&q, &Message::text("m1"), &short).await.unwrap();
+    session.send(&q, &Message::from_text("m1"), &short).await.unwrap();
     broker.clock.advance(Duration::from_secs(1));
     broker.wait_until(&dlq, |stats| stats.moved_in == 1).await;
     let dead = receive_from(&broker, "DLQ.q").await.into_message();

@@ -19,7 +19,7 @@ async fn send_with_ttl(
     time_to_live: Duration,
 ) {
     let options = SendOptions::default().with_time_to_live(time_to_live);
-    session.send(q, &Message::text(text), &options).await.unwrap();
+    session.send(q, &Message::from_text(text), &options).await.unwrap();
 }
 
 /// The prefetch buffer holds 100 messages that expire, followed by one message without a time to live.
@@ -166,10 +166,10 @@ async fn expiration_is_computed_from_the_time_to_live_without_overflowing() {
         (Some(Duration::MAX), Some(Timestamp(u64::MAX))),
     ] {
         let options = SendOptions::default().with_time_to_live(time_to_live);
-        session.send(&q, &Message::text("m"), &options).await.unwrap();
+        session.send(&q, &Message::from_text("m"), &options).await.unwrap();
         assert_eq!(next(&consumer).await.headers().expiration, expiration, "{time_to_live:?}");
         let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
-        producer.send(&Message::text("m")).await.unwrap();
+        producer.send(&Message::from_text("m")).await.unwrap();
         assert_eq!(next(&consumer).await.headers().expiration, expiration, "{time_to_live:?}");
     }
 }
@@ -183,7 +183,7 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
     let defaults =
         SendOptions::default().with_time_to_live(SECOND).with_delivery_mode(DeliveryMode::NonPersistent);
     let producer = session.create_producer(Some(&q)).await.unwrap().with_options(defaults);
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     message.headers_mut().expiration = Some(Timestamp(1));
     message.headers_mut().delivery_count = 7;
     producer.send(&message).await.unwrap();

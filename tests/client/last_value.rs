@@ -20,7 +20,7 @@ async fn superseded_last_value_message_is_discarded_instead_of_redelivered() {
         let session = broker.session(Client).await;
         let consumer = session.create_consumer(&destination).await.unwrap();
         for number in 1..=2 {
-            let mut message = Message::text(format!("m{number}"));
+            let mut message = Message::from_text(format!("m{number}"));
             message.set_property("key", 7_i32).unwrap();
             or_timeout(session.send(&destination, &message, &SendOptions::default())).await.unwrap();
         }

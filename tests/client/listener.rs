@@ -337,7 +337,7 @@ async fn consumer_can_be_closed_while_another_listener_of_its_session_is_busy() 
         .set_message_listener(move |_| {
             let (sender, to) = (sender.clone(), to.clone());
             async move {
-                sender.send(&to, &corriere_core::Message::text("m"), &Default::default()).await?;
+                sender.send(&to, &corriere_core::Message::from_text("m"), &Default::default()).await?;
                 Ok(())
             }
         })

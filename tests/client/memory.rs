@@ -21,7 +21,7 @@ fn small_broker() -> TestBroker {
 }
 
 fn large(text: &str) -> Message {
-    Message::text(format!("{text}{}", " ".repeat(6_000)))
+    Message::from_text(format!("{text}{}", " ".repeat(6_000)))
 }
 
 #[tokio::test]
@@ -125,7 +125,7 @@ async fn message_larger_than_the_memory_limit_is_accepted_when_the_broker_is_emp
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer(&q).await.unwrap();
     for _ in 0..3 {
-        or_timeout(session.send(&q, &Message::bytes(vec![7; 50_000]), &SendOptions::default()))
+        or_timeout(session.send(&q, &Message::from_bytes(vec![7; 50_000]), &SendOptions::default()))
             .await
             .unwrap();
         assert_eq!(next(&consumer).await.as_bytes().unwrap().len(), 50_000);
@@ -142,7 +142,7 @@ async fn blocked_oversized_send_does_not_block_other_producers() {
     let to = q.clone();
     let other_session = broker.session(Auto).await;
     let oversized = tokio::spawn(async move {
-        other_session.send(&to, &Message::bytes(vec![7; 50_000]), &SendOptions::default()).await
+        other_session.send(&to, &Message::from_bytes(vec![7; 50_000]), &SendOptions::default()).await
     });
     run_other_tasks().await;
     assert!(!oversized.is_finished());

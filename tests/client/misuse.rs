@@ -64,14 +64,14 @@ async fn send_with_missing_or_conflicting_destination_fails() {
     let q = queue("q");
     let session = broker.session(Auto).await;
     let producer = session.create_producer(None).await.unwrap();
-    let error = producer.send(&Message::text("m")).await.unwrap_err();
+    let error = producer.send(&Message::from_text("m")).await.unwrap_err();
     assert!(matches!(&error, Error::Provider(ProviderError::InvalidDestination { .. })), "{error:?}");
-    producer.send_with(Some(&q), &Message::text("m"), &SendOptions::default()).await.unwrap();
+    producer.send_with(Some(&q), &Message::from_text("m"), &SendOptions::default()).await.unwrap();
     let bound = session.create_producer(Some(&q)).await.unwrap();
     let conflicting =
-        bound.send_with(Some(&queue("other")), &Message::text("m"), &SendOptions::default()).await;
+        bound.send_with(Some(&queue("other")), &Message::from_text("m"), &SendOptions::default()).await;
     assert_illegal_state(&conflicting.unwrap_err(), "the producer is bound to queue://q");
-    bound.send_with(Some(&q), &Message::text("m"), &SendOptions::default()).await.unwrap();
+    bound.send_with(Some(&q), &Message::from_text("m"), &SendOptions::default()).await.unwrap();
     assert_eq!(broker.stats(&q).enqueued, 2);
     assert_eq!(broker.stats(&queue("other")).enqueued, 0);
 }
@@ -91,7 +91,10 @@ async fn using_a_closed_resource_returns_an_error_that_names_the_resource() {
     let producer = session.create_producer(Some(&q)).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
     producer.close().await.unwrap();
-    assert_illegal_state(&producer.send(&Message::text("m")).await.unwrap_err(), "the producer is closed");
+    assert_illegal_state(
+        &producer.send(&Message::from_text("m")).await.unwrap_err(),
+        "the producer is closed",
+    );
     consumer.close().await.unwrap();
     assert_illegal_state(&consumer.receive().await.unwrap_err(), "the consumer is closed");
     assert_illegal_state(&consumer.receive_no_wait().await.unwrap_err(), "the consumer is closed");
@@ -111,7 +114,7 @@ async fn using_a_closed_resource_returns_an_error_that_names_the_resource() {
     assert_illegal_state(&session.rollback().await.unwrap_err(), "the session is closed");
     assert_illegal_state(&session.create_consumer(&q).await.unwrap_err(), "the session is closed");
     assert_illegal_state(&session.create_producer(None).await.unwrap_err(), "the session is closed");
-    let send = session.send(&q, &Message::text("m"), &SendOptions::default()).await;
+    let send = session.send(&q, &Message::from_text("m"), &SendOptions::default()).await;
     assert_illegal_state(&send.unwrap_err(), "the session is closed");
     assert_illegal_state(&new_consumer.receive().await.unwrap_err(), "is closed");
     let other = session.connection().create_session(Auto).await.unwrap();

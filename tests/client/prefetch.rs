@@ -168,7 +168,7 @@ async fn reducing_prefetch_does_not_stall_a_consumer_with_unacked_messages() {
         let consumer = session.create_consumer_with_prefetch(&q, 10).await.unwrap();
         let sender = broker.session(Auto).await;
         let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-        let send = async || sender.send(&q, &Message::text("m"), &options).await.unwrap();
+        let send = async || sender.send(&q, &Message::from_text("m"), &options).await.unwrap();
         for _ in 0..4 {
             send().await;
         }

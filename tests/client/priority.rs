@@ -16,7 +16,7 @@ fn levels() -> impl Iterator<Item = u8> {
 async fn send_all(session: &Session, q: &Destination) {
     for (number, level) in levels().enumerate() {
         let options = SendOptions::default().with_priority(Priority::new(level).unwrap());
-        session.send(q, &Message::text(format!("{number} {level}")), &options).await.unwrap();
+        session.send(q, &Message::from_text(format!("{number} {level}")), &options).await.unwrap();
         session.commit().await.unwrap();
     }
 }

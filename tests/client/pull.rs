@@ -96,7 +96,7 @@ async fn pull_consumer_skips_expired_messages() {
     let send = async {
         run_other_tasks().await;
         for _ in 0..3 {
-            sender.send(&q, &Message::text("short"), &short).await.unwrap();
+            sender.send(&q, &Message::from_text("short"), &short).await.unwrap();
         }
         send_text(&sender, &q, "long").await;
     };
@@ -104,7 +104,7 @@ async fn pull_consumer_skips_expired_messages() {
     assert_eq!(received, "long");
     assert_eq!((broker.stats(&q).expired, broker.stats(&q).pending), (3, 0));
     // `receive_no_wait` also skips expired messages.
-    sender.send(&q, &Message::text("short"), &short).await.unwrap();
+    sender.send(&q, &Message::from_text("short"), &short).await.unwrap();
     send_text(&sender, &q, "long").await;
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("long"));
 }

@@ -228,7 +228,7 @@ async fn received_message_is_a_read_only_copy_of_the_sent_message() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;
-    let mut message = corriere_core::Message::text("body");
+    let mut message = corriere_core::Message::from_text("body");
     message.set_property("table", 7).unwrap();
     message.headers_mut().correlation_id = Some("c".into());
     message.headers_mut().reply_to = Some(queue("answers"));

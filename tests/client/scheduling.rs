@@ -57,7 +57,7 @@ async fn invalid_schedule_fails_the_send() {
         (CRON, "0 0 30 2 *", "never matches"),
         ("AMQ_SCHEDULED_DEALY", "1", "must end in DELAY"),
     ] {
-        let mut message = Message::text("m");
+        let mut message = Message::from_text("m");
         message.set_property(name, value).unwrap();
         let error =
             session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err().to_string();
@@ -73,7 +73,7 @@ async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_r
     let (q, topic) = (queue("q"), Destination::topic("t").unwrap());
     let broker = TestBroker::start();
     let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
-    let (jms, mut activemq) = (Message::text("jms"), Message::text("activemq"));
+    let (jms, mut activemq) = (Message::from_text("jms"), Message::from_text("activemq"));
     Schedule::after(MINUTE).apply_to(&mut activemq);
     let delayed = SendOptions::default().with_delivery_delay(MINUTE);
     let expiring = SendOptions::default().with_time_to_live(SECOND);
@@ -103,7 +103,7 @@ async fn internal_scheduler_queues_cannot_be_accessed_by_name() {
     schedule(&session, &queue("q"), "secret", &Schedule::after(MINUTE)).await;
     assert!(session.create_consumer(&jobs).await.is_err());
     assert!(session.create_browser(&jobs).await.is_err());
-    assert!(session.send(&jobs, &Message::text("forged"), &SendOptions::default()).await.is_err());
+    assert!(session.send(&jobs, &Message::from_text("forged"), &SendOptions::default()).await.is_err());
     assert!(broker.broker.delete_destination(&jobs).await.is_err());
     assert!(broker.broker.queue(jobs.name()).is_err());
     broker.send_numbered(&queue("own"), 1).await;

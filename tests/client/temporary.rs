@@ -20,7 +20,7 @@ fn assert_invalid(error: &Error, destination: &Destination, fragment: &str) {
 
 /// Sends `text` as a request whose `JMSReplyTo` header is the destination `replies`.
 async fn request(session: &Session, to: &Destination, replies: &Destination, text: &str) {
-    let mut request = Message::text(text);
+    let mut request = Message::from_text(text);
     request.headers_mut().reply_to = Some(replies.clone());
     session.send(to, &request, &SendOptions::default()).await.unwrap();
 }
@@ -82,7 +82,8 @@ async fn transaction_can_commit_after_a_send_to_a_deleted_temporary_queue_fails(
     let received = next(&consumer).await;
     send_text(&responder, &audit, "audited").await;
     let reply_to = received.headers().reply_to.clone().unwrap();
-    let error = responder.send(&reply_to, &Message::text("late"), &SendOptions::default()).await.unwrap_err();
+    let error =
+        responder.send(&reply_to, &Message::from_text("late"), &SendOptions::default()).await.unwrap_err();
     assert_invalid(&error, &replies, "does not exist");
     responder.commit().await.unwrap();
     assert_eq!(broker.stats(&requests).acknowledged, 1);
@@ -101,11 +102,15 @@ async fn commit_discards_a_reply_if_the_requester_has_closed_its_connection() {
     let consumer = responder.create_consumer(&requests).await.unwrap();
     let producer = responder.create_producer(Some(&replies)).await.unwrap();
     next(&consumer).await;
-    producer.send(&Message::text("reply")).await.unwrap();
+    producer.send(&Message::from_text("reply")).await.unwrap();
     requester.connection().close().await.unwrap();
     responder.commit().await.unwrap();
     assert_eq!(broker.stats(&requests).acknowledged, 1);
-    assert_invalid(&producer.send(&Message::text("next")).await.unwrap_err(), &replies, "does not exist");
+    assert_invalid(
+        &producer.send(&Message::from_text("next")).await.unwrap_err(),
+        &replies,
+        "does not exist",
+    );
     responder.commit().await.unwrap();
     assert_eq!(broker.broker.destinations(), [requests]);
     assert_eq!(broker.broker.memory_used(), 0);
@@ -195,7 +200,7 @@ async fn closing_a_requester_connection_does_not_affect_replies_to_other_request
     let mut rejected = 0;
     for _ in 0..50 {
         let received = next(&consumer).await;
-        let reply = Message::text(text(&received));
+        let reply = Message::from_text(text(&received));
         let reply_to = received.headers().reply_to.clone().unwrap();
         let sent = responder.send(&reply_to, &reply, &SendOptions::default()).await;
         rejected += usize::from(sent.is_err());

@@ -31,7 +31,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_rejected() {
     let mut sends = tokio::task::JoinSet::new();
     for number in 0..10 {
         let (session, q) = (session.clone(), q.clone());
-        let message = Message::bytes(vec![0; if number == 1 { 200_000 } else { 10 }]);
+        let message = Message::from_bytes(vec![0; if number == 1 { 200_000 } else { 10 }]);
         sends.spawn(async move { session.send(&q, &message, &no_wait()).await });
     }
     let outcomes = or_timeout(sends.join_all()).await;
@@ -56,7 +56,7 @@ async fn rollback_clears_rollback_only_state() {
     let q = queue("q");
     let session = broker.session(Transacted).await;
     send_text(&session, &q, "small").await;
-    session.send(&q, &Message::bytes(vec![0; 20_000]), &no_wait()).await.unwrap_err();
+    session.send(&q, &Message::from_bytes(vec![0; 20_000]), &no_wait()).await.unwrap_err();
     session.rollback().await.unwrap();
     send_text(&session, &q, "kept").await;
     session.commit().await.unwrap();
@@ -69,7 +69,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled() {
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 10_000, ..broker_config() });
     let q = queue("q");
     let session = broker.session(Transacted).await;
-    let (large, options) = (Message::bytes(vec![0; 6_000]), SendOptions::default());
+    let (large, options) = (Message::from_bytes(vec![0; 6_000]), SendOptions::default());
     broker.session(Auto).await.send(&queue("filler"), &large, &options).await.unwrap();
     let filled = broker.broker.memory_used();
     send_text(&session, &q, "small").await;
@@ -94,11 +94,11 @@ async fn commit_waits_for_a_blocked_send_to_complete() {
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 2_000, ..broker_config() });
     let (q, filler) = (queue("q"), queue("filler"));
     let other = broker.session(Auto).await;
-    other.send(&filler, &Message::bytes(vec![0; 1_500]), &SendOptions::default()).await.unwrap();
+    other.send(&filler, &Message::from_bytes(vec![0; 1_500]), &SendOptions::default()).await.unwrap();
     let session = broker.session(Transacted).await;
     let send = tokio::spawn({
         let (session, q) = (session.clone(), q.clone());
-        async move { session.send(&q, &Message::bytes(vec![0; 1_000]), &SendOptions::default()).await }
+        async move { session.send(&q, &Message::from_bytes(vec![0; 1_000]), &SendOptions::default()).await }
     });
     run_other_tasks().await;
     let commit = tokio::spawn({
@@ -129,7 +129,7 @@ async fn messages_received_during_a_failing_commit_belong_to_the_next_transactio
         let send = tokio::spawn({
             let (session, out) = (session.clone(), out.clone());
             let options = SendOptions::default().with_timeout(Duration::from_secs(1));
-            async move { session.send(&out, &Message::bytes(vec![0; 6_000]), &options).await }
+            async move { session.send(&out, &Message::from_bytes(vec![0; 6_000]), &options).await }
         });
         run_other_tasks().await;
         let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
@@ -161,12 +161,12 @@ async fn cancelled_commit_is_atomic_and_session_stays_usable() {
         let (q, out, filler) = (queue("q"), queue("out"), queue("filler"));
         broker.send_numbered(&q, 2).await;
         let other = broker.session(Auto).await;
-        other.send(&filler, &Message::bytes(vec![0; 1_000]), &SendOptions::default()).await.unwrap();
+        other.send(&filler, &Message::from_bytes(vec![0; 1_000]), &SendOptions::default()).await.unwrap();
         let session = broker.session(Transacted).await;
         let send = tokio::spawn({
             let (session, out) = (session.clone(), out.clone());
             let options = SendOptions::default().with_timeout(Duration::from_secs(1));
-            async move { session.send(&out, &Message::bytes(vec![0; 1_200]), &options).await }
+            async move { session.send(&out, &Message::from_bytes(vec![0; 1_200]), &options).await }
         });
         run_other_tasks().await;
         let consumer = session.create_consumer(&q).await.unwrap();
@@ -201,11 +201,11 @@ async fn cancelling_a_send_during_a_commit_rolls_back_only_the_next_transaction(
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 3_000, ..broker_config() });
     let (q, filler) = (queue("q"), queue("filler"));
     let other = broker.session(Auto).await;
-    other.send(&filler, &Message::bytes(vec![0; 2_000]), &SendOptions::default()).await.unwrap();
+    other.send(&filler, &Message::from_bytes(vec![0; 2_000]), &SendOptions::default()).await.unwrap();
     let session = broker.session(Transacted).await;
     let blocked_send = tokio::spawn({
         let (session, q) = (session.clone(), q.clone());
-        async move { session.send(&q, &Message::bytes(vec![0; 1_000]), &SendOptions::default()).await }
+        async move { session.send(&q, &Message::from_bytes(vec![0; 1_000]), &SendOptions::default()).await }
     });
     run_other_tasks().await;
     let commit = tokio::spawn({
@@ -213,7 +213,7 @@ async fn cancelling_a_send_during_a_commit_rolls_back_only_the_next_transaction(
         async move { session.commit().await }
     });
     run_other_tasks().await;
-    let (message, options) = (Message::text("dropped"), SendOptions::default());
+    let (message, options) = (Message::from_text("dropped"), SendOptions::default());
     let mut send = Box::pin(session.send(&q, &message, &options));
     poll_fn(|cx| {
         assert!(send.as_mut().poll(cx).is_pending(), "the send must wait for the commit");
@@ -289,7 +289,7 @@ async fn cancelling_a_send_in_progress_marks_the_transaction_as_rollback_only() 
     let producer = session.create_producer(Some(&queue("q"))).await.unwrap();
     let mut dropped = 0;
     for number in 1..=200 {
-        let message = Message::text(format!("m{number}"));
+        let message = Message::from_text(format!("m{number}"));
         let mut sending = Box::pin(producer.send(&message));
         let is_ready = poll_fn(|context| Poll::Ready(sending.as_mut().poll(context).is_ready())).await;
         dropped += u32::from(!is_ready);
@@ -310,7 +310,7 @@ async fn failed_commit_causes_redelivery_even_if_the_consumer_is_already_closed(
     let consumer = session.create_consumer(&q).await.unwrap();
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
     consumer.close().await.unwrap();
-    session.send(&out, &Message::bytes(vec![0; 20_000]), &no_wait()).await.unwrap_err();
+    session.send(&out, &Message::from_bytes(vec![0; 20_000]), &no_wait()).await.unwrap_err();
     let error = session.commit().await.unwrap_err();
     assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error:?}");
     let new_consumer = session.create_consumer(&q).await.unwrap();

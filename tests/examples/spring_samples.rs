@@ -31,7 +31,7 @@ async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: Tes
         .start()
         .await;
     for type_id in ["hello.Unknown", "hello.Email"] {
-        app.send_message("mailbox", Message::text("{}").set_property("_type", type_id).unwrap()).await;
+        app.send_message("mailbox", Message::from_text("{}").set_property("_type", type_id).unwrap()).await;
     }
     app.settled(listener).await.acked().times(1);
     let dead_letter = app.take_message("DLQ.mailbox").await;
@@ -67,7 +67,7 @@ fn priority_lanes_example_processes_the_orders_of_each_lane_in_sequence() {
 async fn priority_lanes_example_sends_both_status_messages_atomically(app: TestApp) {
     let app = app.listeners([lanes::high_lane::DEF]).start().await;
     app.fail_next_send("status2");
-    app.send_message("orders", Message::text("7").set_property("priority", "high").unwrap()).await;
+    app.send_message("orders", Message::from_text("7").set_property("priority", "high").unwrap()).await;
     app.settled(lanes::high_lane::DEF).await.failed().times(1);
     app.is_empty("status1");
 

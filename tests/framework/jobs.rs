@@ -87,12 +87,22 @@ async fn failed_run_is_dead_lettered_and_can_be_retried_after_later_runs() {
 }
 
 #[tokio::test]
+async fn failed_occurrence_does_not_delay_the_next_one() {
+    let app =
+        start("listeners.report_hour.redelivery = { maximum_redeliveries = 1, initial_delay = '150m' }")
+            .await;
+    app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
+    assert!(runs_after(&app, HOUR).await.is_empty());
+    assert_eq!(runs_after(&app, HOUR).await, [2]);
+}
+
+#[tokio::test]
 async fn backlog_collapses_unless_runs_may_overlap() {
     for (allow_overlap, expected) in [(false, &[1][..]), (true, &[1, 2, 3])] {
         // The failed first run blocks the listener until its retry.
         let app = start(&format!(
             "[listeners.report_hour]\nallow_overlap = {allow_overlap}\n\
-             redelivery = {{ maximum_redeliveries = 1, initial_delay = '150m' }}"
+             redelivery = {{ maximum_redeliveries = 1, initial_delay = '150m', non_blocking = false }}"
         ))
         .await;
         app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
@@ -100,6 +110,32 @@ async fn backlog_collapses_unless_runs_may_overlap() {
             assert!(runs_after(&app, HOUR).await.is_empty());
         }
         assert_eq!(runs_after(&app, HOUR - 1).await, expected);
+    }
+}
+
+#[corriere::scheduled(every = "1h", send_to = "hours", redelivery(maximum_redeliveries = 0))]
+async fn outlasts_deployment(shutdown: Shutdown, runs: Bean<Semaphore>) -> Result<u64, ShuttingDown> {
+    runs.add_permits(1);
+    if runs.available_permits() < 3 {
+        shutdown.requested().await;
+    }
+    shutdown.check().map(|()| 1)
+}
+
+#[tokio::test]
+async fn interrupted_run_has_not_failed_and_the_next_instance_repeats_it() {
+    for config in STORES {
+        let app = TestApp::new().config(config).listeners([outlasts_deployment::DEF]);
+        let mut app = app.bean(Semaphore::new(0)).start().await;
+        let runs = app.bean_by_type::<Bean<Semaphore>>();
+        app.advance(secs(HOUR));
+        for run in 1..=2 {
+            wait_until("the job is running", || runs.available_permits() == run).await;
+            let health = app.application().health().liveness();
+            assert_eq!(health.components["jobs.outlasts_deployment"].status, HealthStatus::Up);
+            app = app.restart().await;
+        }
+        assert_eq!(runs_after(&app, 0).await, [1]);
     }
 }
 

@@ -47,12 +47,12 @@ async fn typed_destination_carries_requests_and_replies_including_empty_ones(app
 async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continues(app: TestApp) {
     let app = app.listeners(quote_protobuf::DEF).start().await;
     for (message, cause) in [
-        (Message::bytes(vec![0x08, 0x80]), "Order.quantity: invalid varint"),
+        (Message::from_bytes(vec![0x08, 0x80]), "Order.quantity: invalid varint"),
         // Each of these bytes opens a group inside the previous one.
-        (Message::bytes(vec![0x13; 100_000]), "recursion limit reached"),
-        (Message::text(r#"{"quantity":3}"#), "has a text body; expected Protobuf in a bytes body"),
+        (Message::from_bytes(vec![0x13; 100_000]), "recursion limit reached"),
+        (Message::from_text(r#"{"quantity":3}"#), "has a text body; expected Protobuf in a bytes body"),
         (
-            with_type_id(Message::bytes(vec![0x08, 3]), "shop.Refund"),
+            with_type_id(Message::from_bytes(vec![0x08, 3]), "shop.Refund"),
             "has type id `shop.Refund`; expected `shop.Order`",
         ),
     ] {
@@ -62,7 +62,7 @@ async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continue
         let found = property(&letter, "dlqDeliveryFailureCause");
         assert!(found.contains(cause), "{found}");
     }
-    app.send_message(QUOTES, &Message::bytes(vec![0x08, 1])).await;
+    app.send_message(QUOTES, &Message::from_bytes(vec![0x08, 1])).await;
     assert_eq!(app.take_one::<Proto<u32>>("out").await, Proto(250));
 }
 

@@ -53,7 +53,7 @@ fn property(message: &Message, name: &str) -> String {
 }
 
 fn from_tenant(tenant: &str, number: u32) -> Message {
-    let mut message = Message::text(number.to_string());
+    let mut message = Message::from_text(number.to_string());
     message.set_property("tenant", tenant).unwrap().set_property("unlisted", "yes").unwrap();
     message.headers_mut().correlation_id = Some("order-1".into());
     message
@@ -76,7 +76,7 @@ async fn each_send_of_a_template_passes_the_middleware_once_in_order(app: TestAp
     template.to("out").convert_and_send(&1).await.unwrap();
     template.to("out").convert_and_send_batch(&[2, 3]).await.unwrap();
     template.to("out").convert_and_send_async(&4).await.unwrap().await.unwrap();
-    template.to("out").send_with(async |_| Ok(Message::text("5"))).await.unwrap();
+    template.to("out").send_with(async |_| Ok(Message::from_text("5"))).await.unwrap();
     let pool: AnyPool = app.bean("db");
     let mut transaction = pool.begin_write().await.unwrap();
     template.to("out").convert_and_send_in(&mut transaction, &6).await.unwrap();

@@ -98,7 +98,7 @@ async fn transacted_consumer_commits_each_message_once_across_broker_restarts() 
     let restartable = RestartableBroker::new("failover-receiver");
     let broker = restartable.start().await;
     for number in 0..COUNT {
-        broker.template().to(QUEUE).send(&Message::text(number.to_string())).await.unwrap();
+        broker.template().to(QUEUE).send(&Message::from_text(number.to_string())).await.unwrap();
     }
     let url = restartable.url();
     let count = COUNT.to_string();

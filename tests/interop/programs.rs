@@ -125,7 +125,7 @@ async fn messages_sent_from_java_to_rust_arrive_unchanged() {
 async fn messages_sent_from_rust_to_java_arrive_unchanged() {
     let broker = TestBroker::start("us-to-java", "").await;
     let template = broker.template();
-    let mut everything = Message::text("with everything");
+    let mut everything = Message::from_text("with everything");
     for (name, value) in [
         ("aBoolean", Value::Boolean(true)),
         ("aByte", Value::Byte(i8::MIN)),
@@ -149,10 +149,10 @@ async fn messages_sent_from_rust_to_java_arrive_unchanged() {
     let mut stream = StreamBody::new();
     stream.push("ActiveMQ stream Message!").push(false).push(1_234_567_890_i64);
     for message in [
-        Message::text("ActiveMQ Text Message!"),
-        Message::map(map),
-        Message::stream(stream),
-        Message::bytes("字节消息".as_bytes().to_vec()),
+        Message::from_text("ActiveMQ Text Message!"),
+        Message::from_map(map),
+        Message::from_stream(stream),
+        Message::from_bytes("字节消息".as_bytes().to_vec()),
     ] {
         let non_persistent = template.to("ActiveMQ.Demo").delivery_mode(DeliveryMode::NonPersistent);
         non_persistent.send(&message).await.unwrap();
@@ -208,7 +208,7 @@ async fn spring_jms_template_can_send_and_receive_messages() {
     assert_eq!((map.get("id"), map.get("info")), (Some(&Value::from("7")), Some(&Value::from("信息"))));
 
     let Body::Map(body) = message.body().clone() else { panic!("{message:?}") };
-    broker.template().to("HelloWorldQueue").send(&Message::map(body)).await.unwrap();
+    broker.template().to("HelloWorldQueue").send(&Message::from_map(body)).await.unwrap();
     let received = run("TemplateApp", &[broker.url(), "receive", "HelloWorldQueue"]).await.expect_success();
     assert_eq!(received, "received 7 \\u4fe1\\u606f\n");
     broker.stop().await;

@@ -50,7 +50,7 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 fn selector_results_differ_from_activemq_in_the_known_cases() {
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     let numbers = [("b", Value::Byte(5)), ("i", 5.into()), ("f", Value::Float(0.1)), ("d", 5.0.into())];
     for (name, value) in numbers.into_iter().chain([("s", "5".into()), ("t", true.into())]) {
         message.set_property(name, value).unwrap();
@@ -141,7 +141,7 @@ fn encode(message: &Message) -> String {
 fn message(random: &mut Random) -> Message {
     let text = |random: &mut Random| expand(random, "{text}", 0).replace("''", "'");
     let small = |random: &mut Random| random.below(9) as i8 - 3;
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     let optional = [
         ("b", Value::Byte(small(random))),
         ("h", Value::Short(small(random).into())),

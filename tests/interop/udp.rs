@@ -16,7 +16,7 @@ async fn java_client_sends_and_receives_small_and_fragmented_messages_over_udp()
     let factory = ConnectionFactory::from_url(&format!("tcp://{}", address(&app, "tcp"))).unwrap();
     let connection = factory.create_connection().await.unwrap();
     let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-    let large = Message::text("y".repeat(1_000_000));
+    let large = Message::from_text("y".repeat(1_000_000));
     session.send(&queue("large"), &large, &SendOptions::default()).await.unwrap();
 
     let output = output_of(&java::command("UdpClient", &[format!("udp://{}", address(&app, "udp"))]));

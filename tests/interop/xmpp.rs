@@ -36,6 +36,6 @@ async fn slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_ro
         question = received.recv() => assert_eq!(question.unwrap(), "Where is <order> 7 & 8?"),
         output = &mut client => panic!("the client ended early: {output:?}"),
     }
-    template.to(support).send(&Message::text("It's on its way to Zürich")).await.unwrap();
+    template.to(support).send(&Message::from_text("It's on its way to Zürich")).await.unwrap();
     assert_eq!(client.await.unwrap().trim(), "ok");
 }

@@ -325,7 +325,7 @@ impl Harness {
         client.sequence += 1;
         let id = MessageId { producer: Arc::clone(&client.identity), sequence: client.sequence };
         let producer = client.producer;
-        let mut message = Message::bytes(vec![7; spec.size]);
+        let mut message = Message::from_bytes(vec![7; spec.size]);
         let headers = message.headers_mut();
         headers.destination = Some(destination.clone());
         headers.message_id = Some(id.clone());

@@ -77,7 +77,8 @@ async fn advisories_follow_the_life_of_a_connection(peer: &Peer) {
 }
 
 async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
-    let (sender, destination, message) = (peer.session(Auto).await, peer.queue("orders"), Message::text("m"));
+    let (sender, destination, message) =
+        (peer.session(Auto).await, peer.queue("orders"), Message::from_text("m"));
     let dead_letters = watch(peer, AdvisoryTopic::DeadLettered, &destination).await;
     let expired = watch(peer, AdvisoryTopic::Expired, &destination).await;
     let message_id =

@@ -29,14 +29,14 @@ fn non_persistent() -> SendOptions {
 
 async fn send_numbered(session: &Session, destination: &Destination, count: usize) {
     for number in 1..=count {
-        let message = Message::text(format!("m{number}"));
+        let message = Message::from_text(format!("m{number}"));
         or_timeout(session.send(destination, &message, &non_persistent())).await.unwrap();
     }
 }
 
 /// Returns a message that Corriere rejects, because its delay is negative.
 fn rejected_message() -> Message {
-    let mut message = Message::text("later");
+    let mut message = Message::from_text("later");
     message.set_property("AMQ_SCHEDULED_DELAY", -1_i64).unwrap();
     message
 }
@@ -128,7 +128,7 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let connection = factory.create_connection().await.unwrap();
     let (q, session) = (queue("q"), connection.create_session(Auto).await.unwrap());
     send_to_topics(&session, earlier_destinations).await;
-    let message = Message::bytes(vec![0; 100_000]);
+    let message = Message::from_bytes(vec![0; 100_000]);
     // The first send opens the window for six more, although the broker has memory for only three.
     for _ in 0..7 {
         or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
@@ -136,7 +136,7 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let error = or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap_err();
     assert!(matches!(error, Error::Provider(error) if error.is_resource_exhausted()));
     let other = queue("other");
-    or_timeout(session.send(&other, &Message::text("not blocked"), &non_persistent())).await.unwrap();
+    or_timeout(session.send(&other, &Message::from_text("not blocked"), &non_persistent())).await.unwrap();
 
     let closing = tokio::spawn(async move { connection.close().await });
     run_other_tasks().await;
@@ -155,7 +155,7 @@ async fn template_returns_an_error_if_the_broker_rejects_a_non_persistent_send()
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
     let to_queue = || template.to(q.clone()).options(&non_persistent());
     // Each rejected message follows an accepted message, which could have opened the producer window.
-    let accepted = Message::text("accepted");
+    let accepted = Message::from_text("accepted");
     to_queue().send_async(&accepted).await.unwrap().await.unwrap();
     to_queue().send_async(&message).await.unwrap().await.unwrap_err();
     to_queue().send(&accepted).await.unwrap();
@@ -171,7 +171,7 @@ async fn commit_reports_that_activemq_had_no_space_for_a_send() {
     let broker = ActiveMq::start_failing_above(50_000);
     let connection = ConnectionFactory::from_url(broker.url()).unwrap().create_connection().await.unwrap();
     let (q, session) = (queue("q"), connection.create_session(Transacted).await.unwrap());
-    let message = Message::bytes(vec![0; 60_000]);
+    let message = Message::from_bytes(vec![0; 60_000]);
     or_timeout(session.send(&q, &message, &non_persistent())).await.unwrap();
     or_timeout(session.commit()).await.unwrap();
 

@@ -43,15 +43,15 @@ async fn all_body_and_property_types_round_trip(peer: &Peer) {
     for mut message in [
         Message::new(Body::Empty),
         Message::new(Body::Text(None)),
-        Message::text(""),
-        Message::text("名前 \u{1F980} \0"),
-        Message::bytes(Vec::new()),
-        Message::bytes(vec![0, 1, 255]),
-        Message::map(MapBody::default()),
-        Message::map(map),
-        Message::stream(StreamBody::default()),
-        Message::stream(stream),
-        Message::object(vec![1, 2, 3], "application/json", "Order"),
+        Message::from_text(""),
+        Message::from_text("名前 \u{1F980} \0"),
+        Message::from_bytes(Vec::new()),
+        Message::from_bytes(vec![0, 1, 255]),
+        Message::from_map(MapBody::default()),
+        Message::from_map(map),
+        Message::from_stream(StreamBody::default()),
+        Message::from_stream(stream),
+        Message::from_object(vec![1, 2, 3], "application/json", "Order"),
     ] {
         for properties in [Vec::new(), Vec::from_iter(every_value())] {
             for (name, value) in properties {
@@ -69,7 +69,7 @@ async fn headers_round_trip(peer: &Peer) {
     let (q, replies) = (peer.queue("q"), peer.topic("replies"));
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     let headers = message.headers_mut();
     headers.correlation_id = Some("order 7".into());
     headers.message_type = Some("order".into());
@@ -98,7 +98,7 @@ async fn ten_megabyte_body_round_trips(peer: &Peer) {
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let body: Vec<u8> =
         (0..10_000_000_u32).map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8).collect();
-    or_timeout(session.send(&q, &Message::bytes(body.clone()), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&q, &Message::from_bytes(body.clone()), &SendOptions::default())).await.unwrap();
     let received = next(&consumer).await;
     assert!(received.as_bytes().unwrap().as_bytes()[..] == body[..], "the body was corrupted");
 }
@@ -107,7 +107,7 @@ async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer:
     let q = peer.queue("q");
     let session = peer.session(Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    let mut message = Message::text("m1");
+    let mut message = Message::from_text("m1");
     message.headers_mut().correlation_id = Some("c".repeat(70_000).into());
     for delivery_mode in [DeliveryMode::Persistent, DeliveryMode::NonPersistent] {
         let options = SendOptions::default().with_delivery_mode(delivery_mode);
@@ -120,6 +120,6 @@ async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer:
             assert!(error.contains("correlation_id"), "{error}");
         }
     }
-    or_timeout(session.send(&q, &Message::text("m2"), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&q, &Message::from_text("m2"), &SendOptions::default())).await.unwrap();
     assert_eq!(next(&consumer).await.as_text().unwrap(), Some("m2"));
 }

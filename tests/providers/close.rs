@@ -87,7 +87,7 @@ async fn operations_fail_after_close(peer: &Peer) {
     let closing = async { or_timeout(connection.close()).await.unwrap() };
     assert!(tokio::join!(waiting, closing).0, "closing the connection ends a pending receive");
     assert!(matches!(or_timeout(consumer.receive()).await, Err(Error::IllegalState { .. })));
-    let sent = or_timeout(producer.send(&corriere_core::Message::text("m"))).await;
+    let sent = or_timeout(producer.send(&corriere_core::Message::from_text("m"))).await;
     assert!(matches!(sent, Err(Error::IllegalState { .. })));
     or_timeout(session.close()).await.unwrap();
     or_timeout(connection.close()).await.unwrap();

@@ -35,7 +35,7 @@ async fn run_concurrent_sessions(peer: &Peer) {
                 let mode =
                     if number % 2 == 0 { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
                 let options = SendOptions::default().with_delivery_mode(mode);
-                let message = Message::text(format!("{worker}/{number}"));
+                let message = Message::from_text(format!("{worker}/{number}"));
                 or_timeout(session.send(&q, &message, &options)).await.unwrap();
             }
         });

@@ -140,7 +140,7 @@ impl CrashScenario {
                 ("last", DeliveryMode::Persistent),
             ] {
                 let options = SendOptions::default().with_delivery_mode(mode);
-                or_timeout(session.send(&destination, &Message::text(text), &options)).await.unwrap();
+                or_timeout(session.send(&destination, &Message::from_text(text), &options)).await.unwrap();
             }
             or_timeout(connection.close()).await.unwrap();
         }

@@ -67,7 +67,7 @@ async fn message_that_the_client_explicitly_dead_letters_is_not_redelivered(peer
 async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
-    let mut message = Message::text("m1");
+    let mut message = Message::from_text("m1");
     message.set_property("customer", 17_i64).unwrap();
     message.headers_mut().correlation_id = Some("order 4".into());
     message.headers_mut().message_type = Some("order".into());
@@ -145,7 +145,7 @@ async fn non_persistent_message_is_not_dead_lettered(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-    or_timeout(sender.send(&q, &Message::text("light"), &options)).await.unwrap();
+    or_timeout(sender.send(&q, &Message::from_text("light"), &options)).await.unwrap();
     send_text(&sender, &q, "m1").await;
     let (_connection, session) = session_with_max_redeliveries(peer, 0, Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();

@@ -78,7 +78,7 @@ async fn resources_are_restored(peer: &Peer) {
     assert!(or_timeout(durable.receive_timeout(Duration::from_millis(1))).await.unwrap().is_none());
     client.go_online().await;
 
-    or_timeout(producer.send(&Message::text("m1"))).await.unwrap();
+    or_timeout(producer.send(&Message::from_text("m1"))).await.unwrap();
     for delivery in [pulled.await, next(&durable).await, next(&replies).await] {
         assert_eq!(text(&delivery), "m1");
     }
@@ -192,7 +192,8 @@ async fn send_that_timed_out_during_an_outage_is_not_sent_later() {
     for option in ["timeout=1", "jms.sendTimeout=1"] {
         let session = open_session("vm://failover-timeout", Auto, option).await;
         broker.stop();
-        let sent = or_timeout(session.send(&queue, &Message::text("late"), &SendOptions::default())).await;
+        let sent =
+            or_timeout(session.send(&queue, &Message::from_text("late"), &SendOptions::default())).await;
         assert!(matches!(sent, Err(Error::Provider(ProviderError::Unreachable { .. }))), "{sent:?}");
         broker = start();
         wait_until("the connection has resumed", || !session.connection().is_interrupted()).await;

@@ -187,7 +187,8 @@ async fn partially_sent_message_is_discarded() {
         let connection = connect(&proxy).await;
         let session = or_timeout(connection.create_session(Auto)).await.unwrap();
         proxy.cut_after_sending(size / 2);
-        let sent = or_timeout(session.send(&q, &Message::bytes(body(size)), &SendOptions::default())).await;
+        let sent =
+            or_timeout(session.send(&q, &Message::from_bytes(body(size)), &SendOptions::default())).await;
         assert!(matches!(&sent, Err(Error::Provider(error)) if error.ends_connection()), "{sent:?}");
         let other = peer.session(Auto).await;
         send_text(&other, &q, "m1").await;
@@ -208,7 +209,7 @@ async fn partially_received_message_is_requeued_intact() {
     let q = peer.queue("q");
     let body = body(10_000_000);
     let sender = peer.session(Auto).await;
-    or_timeout(sender.send(&q, &Message::bytes(body.clone()), &SendOptions::default())).await.unwrap();
+    or_timeout(sender.send(&q, &Message::from_bytes(body.clone()), &SendOptions::default())).await.unwrap();
     let connection = connect(&proxy).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
     proxy.cut_after_receiving(body.len() / 2);
@@ -241,7 +242,8 @@ async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open()
     let mut dead_lettered = Vec::new();
     while fits + 1 < too_large {
         let size = (fits + too_large) / 2;
-        let sent = or_timeout(session.send(&q, &Message::bytes(body(size)), &SendOptions::default())).await;
+        let sent =
+            or_timeout(session.send(&q, &Message::from_bytes(body(size)), &SendOptions::default())).await;
         send_text(&other_session, &q, "m").await;
         let mut received = next(&consumer).await;
         match sent {

@@ -25,7 +25,7 @@ fn forward(
         let is_accepted = accepts(&delivery);
         async move {
             if is_accepted {
-                Ok(Message::text(text(&delivery)))
+                Ok(Message::from_text(text(&delivery)))
             } else {
                 Err(ListenerError::redeliver("not yet"))
             }

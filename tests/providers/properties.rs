@@ -28,7 +28,7 @@ async fn round_trip(peer: &Peer, message: &Message) -> Message {
 }
 
 async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &Peer) {
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     for name in ["ok_1", "_a", "$b", "日本", "JMSXAppID", "JMSXGroupID"] {
         message.set_property(name, "value").unwrap();
     }
@@ -68,7 +68,7 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
 /// Property names are not validated when a message is decoded, so that properties set by third-party clients
 /// are preserved.
 async fn invalid_property_names_round_trip_if_set_without_validation(peer: &Peer) {
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     for name in ["sentry-trace", "X.Y", "1a", "between"] {
         message.properties_mut_unchecked().set_unchecked(name, Value::from(name));
     }
@@ -118,7 +118,7 @@ async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Pe
         ("negative_double_zero", (-0.0).into(), "......xx"),
         ("text", "12".into(), "xxxxxxxx"),
     ];
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     for (name, value, _) in &table {
         message.set_property(name, value.clone()).unwrap();
     }
@@ -136,7 +136,7 @@ async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Pe
 
 /// A missing property reads as `None` for every type.
 async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_none(peer: &Peer) {
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     for (name, text) in
         [("whole", "12"), ("beginning", "12x"), ("truth", "TRUE"), ("empty", ""), ("beyond", "1e400")]
     {
@@ -174,7 +174,7 @@ async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_non
 }
 
 async fn received_message_can_be_cleared_and_resent(peer: &Peer) {
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     message.set_property("a", 1).unwrap().set_property("b", 1).unwrap();
     let mut received = round_trip(peer, &message).await;
     let rejected = received.set_property("a", 2).unwrap_err();

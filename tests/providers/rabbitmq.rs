@@ -211,7 +211,7 @@ async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() 
     let deleted = or_timeout(session.create_temporary_queue()).await.unwrap();
     or_timeout(deleted.delete()).await.unwrap();
     let sends = (1..=100).map(async |number| {
-        let (message, options) = (Message::text(format!("m{number}")), SendOptions::default());
+        let (message, options) = (Message::from_text(format!("m{number}")), SendOptions::default());
         let (routed, unroutable) =
             tokio::join!(session.send(&q, &message, &options), session.send(&deleted, &message, &options));
         (routed.is_ok(), unroutable.is_ok())
@@ -231,7 +231,8 @@ async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
     next(&consumer).await;
     raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
     assert_eq!(or_timeout(consumer.receive()).await.unwrap_err(), ProviderError::ConnectionLost.into());
-    let error = or_timeout(sender.send(&q, &Message::text("m"), &SendOptions::default())).await.unwrap_err();
+    let error =
+        or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default())).await.unwrap_err();
     assert!(error.to_string().contains("the queue has been deleted"), "{error}");
     send_text(&sender, &q, "m1").await;
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
@@ -453,7 +454,7 @@ async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
     // An alarm blocks the sends of a connection, but not its acks.
     broker.control(0, "set_vm_memory_high_watermark 0");
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
-    let error = or_timeout(session.send(&q, &Message::text("blocked"), &options)).await.unwrap_err();
+    let error = or_timeout(session.send(&q, &Message::from_text("blocked"), &options)).await.unwrap_err();
     assert!(matches!(&error, Error::Provider(error) if error.is_resource_exhausted()), "{error}");
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1)).await.unwrap();
     for _ in 0..10 {

@@ -129,7 +129,7 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
 
     is_partitioned.send_replace(true);
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
-    let sent = or_timeout(minority.send(&q, &Message::text("unconfirmed"), &options)).await;
+    let sent = or_timeout(minority.send(&q, &Message::from_text("unconfirmed"), &options)).await;
     assert!(sent.is_err(), "a minority cannot confirm a message");
     send_until_confirmed(&majority, &q, 21..=40).await;
     let consumer = or_timeout(majority.create_consumer(&q)).await.unwrap();
@@ -145,7 +145,7 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
 async fn send_until_confirmed(session: &Session, queue: &Destination, numbers: impl Iterator<Item = usize>) {
     let options = SendOptions::default().with_timeout(Duration::from_secs(5));
     for number in numbers {
-        let message = Message::text(format!("m{number}"));
+        let message = Message::from_text(format!("m{number}"));
         or_timeout(async {
             while let Err(error) = session.send(queue, &message, &options).await {
                 println!("cannot send m{number}: {error}");

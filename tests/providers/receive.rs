@@ -143,7 +143,7 @@ async fn expired_prefetched_messages_are_skipped(peer: &Peer) {
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
     let short = SendOptions::default().with_time_to_live(Duration::from_millis(300));
     for _ in 0..4 {
-        or_timeout(session.send(&q, &Message::text("short"), &short)).await.unwrap();
+        or_timeout(session.send(&q, &Message::from_text("short"), &short)).await.unwrap();
     }
     let last = session.connection().clock().now().saturating_add(Duration::from_millis(300));
     session.connection().clock().sleep_until(last).await;

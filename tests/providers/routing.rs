@@ -86,7 +86,7 @@ async fn virtual_topic_copies_messages_to_consumer_queues(peer: &Peer) {
 }
 
 async fn retroactive_consumer_receives_the_retained_message(peer: &Peer) {
-    let (session, mut message) = (peer.session(Auto).await, Message::text("retained"));
+    let (session, mut message) = (peer.session(Auto).await, Message::from_text("retained"));
     message.set_property("ActiveMQ.Retain", true).unwrap();
     session.send(&peer.topic("t"), &message, &SendOptions::default()).await.unwrap();
     let consumer = session.create_consumer(&peer.topic("t?consumer.retroactive=true")).await.unwrap();
@@ -140,7 +140,10 @@ async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
         ["a,b.*", "a,topic://b", "topic://t"].map(|it| it.parse::<Destination>().unwrap());
     let no_local = ConsumerOptions::default().with_no_local(true);
     for (error, expected) in [
-        (session.send(&wildcard, &Message::text("m"), &SendOptions::default()).await.err(), "only consumers"),
+        (
+            session.send(&wildcard, &Message::from_text("m"), &SendOptions::default()).await.err(),
+            "only consumers",
+        ),
         (session.create_browser(&wildcard).await.err(), "cannot be browsed"),
         (session.create_consumer(&mixed).await.err(), "both queues and topics"),
         (session.create_shared_consumer(&wildcard, "s").await.err(), "requires a non-temporary topic"),

@@ -21,7 +21,7 @@ over_each_peer! {
 /// id, a group id and a priority for selectors to match.
 async fn send_pair(session: &Session, destination: &Destination) {
     send_text(session, destination, "plain").await;
-    let mut marked = Message::text("marked");
+    let mut marked = Message::from_text("marked");
     marked.headers_mut().correlation_id = Some("it's".into());
     marked.set_property("JMSXGroupID", "g").unwrap();
     let options = SendOptions::default().with_priority(Priority::new(1).unwrap());
@@ -58,7 +58,7 @@ async fn selectors_filter_messages_for_queue_consumers_topic_subscribers_and_bro
 /// Spot-checks selector syntax end to end. The unit tests of `Selector` cover the full language.
 async fn broker_evaluates_selector_expressions(peer: &Peer) {
     let (session, queue) = (peer.session(Auto).await, peer.queue("q"));
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     message.set_property("$b", "50%").unwrap().set_property("ok_1", 5).unwrap();
     message.properties_mut_unchecked().set_unchecked("trace-id", 1.into());
     or_timeout(session.send(&queue, &message, &SendOptions::default())).await.unwrap();

@@ -41,7 +41,7 @@ async fn reply_reaches_temporary_queue(peer: &Peer) {
     client.consume(1, &replies).await.unwrap();
     let session = peer.session(corriere_core::AcknowledgeMode::Auto).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    let mut request = Message::text("what is it?");
+    let mut request = Message::from_text("what is it?");
     request.headers_mut().reply_to = Some(replies);
     or_timeout(session.send(&q, &request, &corriere_core::SendOptions::default())).await.unwrap();
     let request = crate::peer::next(&consumer).await;
@@ -68,7 +68,7 @@ async fn send(client: &Client, destination: &Destination) -> Result<Confirmation
         destination: None,
     };
     client.request(open).await.unwrap();
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     message.headers_mut().destination = Some(destination.clone());
     message.headers_mut().message_id = Some(MessageId { producer: identity, sequence: 1 });
     let send = SendMessage { producer, message: Arc::new(message), transaction: None, timeout: None };
@@ -129,7 +129,7 @@ async fn temporary_reply_queue_can_be_reused_for_many_requests(peer: &Peer) {
     let options = corriere_core::SendOptions::default();
     let send_requests = async {
         for number in 1..=30 {
-            let mut request = Message::text(format!("m{number}"));
+            let mut request = Message::from_text(format!("m{number}"));
             request.headers_mut().reply_to = Some(replies.destination().clone());
             or_timeout(requester.send(&q, &request, &options)).await.unwrap();
             let reply = crate::peer::next(&reply_consumer).await;
@@ -139,7 +139,7 @@ async fn temporary_reply_queue_can_be_reused_for_many_requests(peer: &Peer) {
     let send_replies = async {
         for _ in 1..=30 {
             let request = crate::peer::next(&requests).await;
-            let reply = Message::text(format!("re: {}", crate::peer::text(&request)));
+            let reply = Message::from_text(format!("re: {}", crate::peer::text(&request)));
             let reply_to = request.headers().reply_to.clone().unwrap();
             or_timeout(responder.send(&reply_to, &reply, &options)).await.unwrap();
             or_timeout(responder.commit()).await.unwrap();

@@ -33,7 +33,7 @@ async fn commit_applies_acks_and_sends(peer: &Peer) {
     assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
     send_text(&session, &out, "m1").await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-    or_timeout(session.send(&out, &Message::text("m2"), &options)).await.unwrap();
+    or_timeout(session.send(&out, &Message::from_text("m2"), &options)).await.unwrap();
     assert_eq!(peer.drain(&out, 0).await, [], "sends must be invisible before the commit");
     or_timeout(session.commit()).await.unwrap();
     assert_eq!(peer.drain(&out, 2).await, first_deliveries(1..=2));
@@ -115,7 +115,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled(peer: &Peer) {
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     receive_summaries(&consumer, 1).await;
     // Drop the send before it is confirmed.
-    let (message, options) = (Message::text("m2"), SendOptions::default());
+    let (message, options) = (Message::from_text("m2"), SendOptions::default());
     let mut send = Box::pin(session.send(&q, &message, &options));
     let polled = std::future::poll_fn(|cx| std::task::Poll::Ready(send.as_mut().poll(cx))).await;
     drop(send);
@@ -137,7 +137,7 @@ async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activem
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     receive_summaries(&consumer, 1).await;
     send_text(&session, &out, "m1").await;
-    let sent = or_timeout(session.send(&deleted, &Message::text("m2"), &SendOptions::default())).await;
+    let sent = or_timeout(session.send(&deleted, &Message::from_text("m2"), &SendOptions::default())).await;
     // A remote transacted send is asynchronous, so it appears to succeed.
     assert_eq!(sent.is_err(), peer.is_embedded());
     let committed = or_timeout(session.commit()).await;

@@ -105,11 +105,11 @@ async fn missing_null_and_empty_bodies_stay_distinct(peer: &Peer) {
     for (sent, expected) in [
         (Message::new(Body::Empty), "....."),
         (Message::new(Body::Text(None)), "x...."),
-        (Message::text(""), "x...."),
-        (Message::bytes(Vec::new()), ".x..."),
-        (Message::map(MapBody::new()), "..x.."),
-        (Message::map(map), "..x.."),
-        (Message::stream(stream), "...x."),
+        (Message::from_text(""), "x...."),
+        (Message::from_bytes(Vec::new()), ".x..."),
+        (Message::from_map(MapBody::new()), "..x.."),
+        (Message::from_map(map), "..x.."),
+        (Message::from_stream(stream), "...x."),
     ] {
         or_timeout(session.send(&q, &sent, &SendOptions::default())).await.unwrap();
         let received = next(&consumer).await;

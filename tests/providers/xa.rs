@@ -87,7 +87,7 @@ async fn prepared_branch_is_recovered_by_another_connection(peer: &Peer) {
 async fn misuse_is_reported_with_xa_codes(peer: &Peer) {
     let (session, input, empty, failed) = (open(peer).await, peer.queue("in"), xid(peer, 1), xid(peer, 2));
     assert_eq!(code(session.commit(&empty).await), Some(XaCode::UnknownBranch));
-    let outside = session.send(&input, &Message::text("m"), &SendOptions::default()).await;
+    let outside = session.send(&input, &Message::from_text("m"), &SendOptions::default()).await;
     session.start(&empty).await.unwrap();
     let codes = [
         code(outside),

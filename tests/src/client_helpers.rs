@@ -66,12 +66,12 @@ pub fn queue(name: &str) -> Destination {
 
 /// Sends a text message. Panics if the send fails.
 pub async fn send_text(session: &Session, destination: &Destination, text: &str) {
-    or_timeout(session.send(destination, &Message::text(text), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(destination, &Message::from_text(text), &SendOptions::default())).await.unwrap();
 }
 
 /// Sends a text message with a schedule. Panics if the send fails.
 pub async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Schedule) -> MessageId {
-    let mut message = Message::text(text);
+    let mut message = Message::from_text(text);
     schedule.apply_to(&mut message);
     or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
 }

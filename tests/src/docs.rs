@@ -69,6 +69,9 @@ mod scheduling {}
 #[doc = include_str!("../../docs/guide/jobs.md")]
 mod jobs {}
 
+#[doc = include_str!("../../docs/guide/deployments.md")]
+mod deployments {}
+
 #[doc = include_str!("../../docs/guide/policies.md")]
 mod policies {}
 

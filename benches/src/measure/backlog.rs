@@ -26,7 +26,7 @@ async fn send(running: &BenchBroker, batches: u32, wanted: bool) -> Result<()> {
     let (session, queue) = (running.connection.create_session(AcknowledgeMode::Transacted).await?, queue()?);
     for _ in 0..batches {
         for _ in 0..BATCH {
-            let mut message = Message::text("x".repeat(PAYLOAD_BYTES));
+            let mut message = Message::from_text("x".repeat(PAYLOAD_BYTES));
             message.properties_mut_unchecked().set_unchecked("wanted", wanted.into());
             session.send(&queue, &message, &SendOptions::default()).await?;
         }
@@ -79,7 +79,7 @@ pub(super) async fn selective(directory: &Path, backlog: u32) -> Result<Value> {
 pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> {
     let running = BenchBroker::start(directory).await?;
     let session = running.connection.create_session(AcknowledgeMode::Auto).await?;
-    let (full, message) = (Destination::queue("full")?, Message::bytes(vec![0; 10_240]));
+    let (full, message) = (Destination::queue("full")?, Message::from_bytes(vec![0; 10_240]));
     let options = SendOptions::default()
         .with_delivery_mode(DeliveryMode::NonPersistent)
         .with_timeout(Duration::from_secs(3_600));
@@ -99,7 +99,7 @@ pub(super) async fn compaction(directory: &Path) -> Result<Value> {
     let running = BenchBroker::start(directory).await?;
     let session = running.connection.create_session(AcknowledgeMode::Transacted).await?;
     let (retained, deleted) = (Destination::queue("retained")?, Destination::queue("deleted")?);
-    let message = Message::bytes(vec![0; 10_240]);
+    let message = Message::from_bytes(vec![0; 10_240]);
     for number in 1..=MESSAGES {
         let queue = if number % 5 == 0 { &retained } else { &deleted };
         session.send(queue, &message, &SendOptions::default()).await?;
@@ -154,7 +154,7 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     let running = BenchBroker::start(directory).await?;
     let (connection, queue) = (connect().await?, queue()?);
     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
-    let message = Message::text("x".repeat(PAYLOAD_BYTES));
+    let message = Message::from_text("x".repeat(PAYLOAD_BYTES));
     for _ in 0..COMMITTED {
         session.send(&queue, &message, &SendOptions::default()).await?;
     }
@@ -234,7 +234,7 @@ impl Probe {
         let is_finished = Arc::new(AtomicBool::new(false));
         let must_stop = Arc::clone(&is_finished);
         let task = tokio::spawn(async move {
-            let (message, mut longest) = (Message::text("ping"), Duration::ZERO);
+            let (message, mut longest) = (Message::from_text("ping"), Duration::ZERO);
             while !must_stop.load(Ordering::Relaxed) {
                 // The pause counts too, because the broker's work can keep this task from waking.
                 let start = Instant::now();

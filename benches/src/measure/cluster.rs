@@ -150,7 +150,7 @@ async fn throughput(mut load: Load, url: String, directory: &Path) -> Result<Val
 }
 
 async fn fill(url: &str, messages: usize, bytes: usize) -> Result<()> {
-    let (template, batch) = (template(url)?, vec![Message::bytes(vec![1; bytes]); 1_000]);
+    let (template, batch) = (template(url)?, vec![Message::from_bytes(vec![1; bytes]); 1_000]);
     for _ in 0..messages / batch.len() {
         template.to("backlog").send_batch(&batch).await?;
     }
@@ -177,7 +177,7 @@ async fn takeover(product: Product, directory: &Path) -> Result<Value> {
 }
 
 async fn outage(url: &str, kill_leader: impl FnOnce()) -> Result<Duration> {
-    let (template, message) = (template(url)?, Message::bytes(vec![1; 1_024]));
+    let (template, message) = (template(url)?, Message::from_bytes(vec![1; 1_024]));
     for _ in 0..100 {
         template.to("orders").send(&message).await?;
     }

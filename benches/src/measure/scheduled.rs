@@ -24,7 +24,7 @@ pub(super) async fn measure(directory: &Path, messages: u64) -> Result<Value> {
     let session = running.connection.create_session(AcknowledgeMode::Transacted).await?;
     let delay = |number: u64| 1 + number * 2_221 % SPREAD_SECONDS;
     for number in 1..=messages {
-        let mut message = Message::text(format!("{number:0PAYLOAD_BYTES$}"));
+        let mut message = Message::from_text(format!("{number:0PAYLOAD_BYTES$}"));
         Schedule::after(Duration::from_secs(delay(number))).apply_to(&mut message);
         session.send(&queue, &message, &SendOptions::default()).await?;
         if number % BATCH == 0 || number == messages {

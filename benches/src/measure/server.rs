@@ -98,7 +98,7 @@ pub(super) async fn connections(options: &Connections, directory: &Path) -> Resu
 pub(super) async fn burst(directory: &Path) -> Result<Value> {
     const MESSAGES: usize = 400;
     let (server, idle) = start_idle(ServerKind::Corriere, directory).await?;
-    let (template, message) = (template(&server)?, Message::bytes(vec![1; 1536 * 1024]));
+    let (template, message) = (template(&server)?, Message::from_bytes(vec![1; 1536 * 1024]));
     for _ in 0..MESSAGES {
         template.to("burst").send(&message).await?;
     }
@@ -143,7 +143,7 @@ pub(super) async fn crash(directory: &Path) -> Result<Value> {
 }
 
 async fn fill_backlog(server: &Server, thousands: u32) -> Result<()> {
-    let (template, batch) = (template(server)?, vec![Message::bytes(vec![1; 128]); 1_000]);
+    let (template, batch) = (template(server)?, vec![Message::from_bytes(vec![1; 128]); 1_000]);
     for _ in 0..thousands {
         template.to("backlog").send_batch(&batch).await?;
     }

@@ -27,7 +27,7 @@ pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value>
     let template =
         JmsTemplate::builder(ConnectionFactory::from_url(&url)?).receive_timeout(secs(60)).build()?;
     let mut master = start(kind, &urls[0], directory)?;
-    let batch = vec![Message::bytes(vec![1; 128]); 1_000];
+    let batch = vec![Message::from_bytes(vec![1; 128]); 1_000];
     for _ in 0..10 {
         template.to("backlog").send_batch(&batch).await?;
     }

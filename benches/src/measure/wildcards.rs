@@ -21,7 +21,7 @@ struct Publisher {
 impl Producer for Publisher {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
         let topic = &self.topics[stamp.sequence as usize % TOPICS];
-        self.session.send(topic, &Message::text(stamp.to_text(self.padding)), &self.options).await?;
+        self.session.send(topic, &Message::from_text(stamp.to_text(self.padding)), &self.options).await?;
         Ok(())
     }
 }

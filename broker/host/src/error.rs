@@ -11,7 +11,7 @@ use corriere_core::provider::ProviderError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BrokerError {
-    /// The application has no embedded broker.
+    /// The application has no embedded broker, or it was not started because nothing uses it.
     #[error("this application has no embedded broker; add a `[broker]` table to its configuration")]
     NotConfigured,
     /// The broker failed to start.

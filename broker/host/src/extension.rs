@@ -5,15 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
-use corriere_config::{ConfigErrors, Configuration, Location, Setting, unknown_name};
+use corriere_config::{ConfigError, ConfigErrors, Configuration, Location, Setting, unknown_name};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{
     Extension, NamedFactory, Phase, Planned, RunningExtension, Startup, vm_name,
 };
+use corriere_core::RedeliveryOverrides;
 
 use crate::BrokerError;
 use crate::cluster::Cluster;
-use crate::config::EmbeddedBrokerConfig;
+use crate::config::{EmbeddedBrokerConfig, PolicyConfig};
 use crate::embedded::EmbeddedBroker;
 
 /// Adds the embedded broker to [`Application`]. It is in the prelude.
@@ -22,7 +23,7 @@ pub trait BrokerAccess {
     /// `app.broker()?.queue("DLQ.orders")?.retry(all).await?`.
     ///
     /// # Errors
-    /// Fails with [`BrokerError::NotConfigured`] if the application has no embedded broker.
+    /// Fails with [`BrokerError::NotConfigured`] if the application has no embedded broker, or nothing uses it.
     fn broker(&self) -> Result<&Broker, Error>;
 
     /// Returns the URLs the embedded broker listens on, such as `tcp://127.0.0.1:61616`. Port 0 is replaced
@@ -73,13 +74,64 @@ impl Extension for Host {
         if let Some(table) = table {
             let cluster = plan.arguments.get::<Arc<dyn Cluster>>();
             EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
+            if !plan.uses_local_provider && !has_remote_clients(table) {
+                reject_delivery_settings(table, problems);
+            }
         }
     }
 
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
-        let Some(table) = startup.configuration.table() else { return Ok(None) };
+        let Some(table) = startup.configuration.table::<EmbeddedBrokerConfig>() else { return Ok(None) };
+        // The console needs a broker, also to show the sagas of an application that uses another one.
+        if !startup.uses_local_provider && !has_remote_clients(table) && table.admin.is_none() {
+            let name = &table.name;
+            tracing::warn!(
+                "broker `{name}` is not started, because no connection factory has the URL `vm://{name}` and \
+                 `broker.listen` is not set"
+            );
+            return Ok(None);
+        }
         Ok(Some(Box::new(EmbeddedBroker::start(table, startup).await?)))
     }
+}
+
+/// Returns whether other processes can send to the broker or consume from it.
+fn has_remote_clients(table: &EmbeddedBrokerConfig) -> bool {
+    table.listen.as_ref().is_some_and(|addresses| !addresses.value.is_empty())
+        || !table.bridges.is_empty()
+        || table.replication.is_some()
+}
+
+/// Rejects the redelivery and dead-letter settings of a broker without consumers. They look as if they applied to the
+/// application's listeners.
+fn reject_delivery_settings(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+    let mut keys = vec![
+        "redelivery",
+        "dead_letter_strategy",
+        "dead_letter_non_persistent",
+        "dead_letter_queue",
+        "dead_letter_expiration",
+    ];
+    if table.policies.values().any(handles_failures) {
+        keys.push("policies");
+    }
+    for location in keys.into_iter().filter_map(|key| table.explicit.get(key)) {
+        let reason = format!(
+            "no connection factory uses the embedded broker `{}`, so its redelivery and dead-letter settings have no \
+             effect; remove them, and set `redelivery` under `[listeners]` or `[listener_containers]`",
+            table.name
+        );
+        problems.push(ConfigError::Invalid { location: location.clone(), reason });
+    }
+}
+
+fn handles_failures(policy: &PolicyConfig) -> bool {
+    policy.redelivery != RedeliveryOverrides::default()
+        || policy.dead_letter_strategy.is_some()
+        || policy.dead_letter_non_persistent.is_some()
+        || policy.dead_letter_queue.is_some()
+        || policy.dead_letter_expiration.is_some()
+        || policy.expiry_queue.is_some()
 }
 
 /// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker. Listeners

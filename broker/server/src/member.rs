@@ -55,14 +55,14 @@ impl Member {
                 Err(_) if self.store_has_failed() => continue,
                 Err(error) => return Err(error),
             };
-            let Some(error) = server.serve(&app).await? else { return server.stop(app).await };
+            let failure = server.serve(&app).await?;
             let has_term_ended = self.store_has_failed();
-            // A signal that arrives meanwhile is the first, and waits for the next start.
             app.stop().await;
-            if !has_term_ended {
-                bail!("the broker failed: {error}");
+            match failure {
+                None => return Ok(()),
+                Some(_) if has_term_ended => tracing::info!("waiting until this member leads again"),
+                Some(error) => bail!("the broker failed: {error}"),
             }
-            tracing::info!("waiting until this member leads again");
         }
     }
 

@@ -29,8 +29,13 @@ impl Server {
     pub(crate) async fn run(&mut self, builder: ApplicationBuilder) -> Result<()> {
         let Some(app) = self.start(builder).await? else { return Ok(()) };
         let broker = app.broker()?.clone();
-        self.serve(&app).await?;
-        self.stop(app).await?;
+        if self.serve(&app).await?.is_some() {
+            tracing::error!("the broker failed; shutting down");
+        }
+        tokio::select! {
+            _ = app.stop() => {}
+            _ = self.signals.next() => bail!(Error::Interrupted),
+        }
         // The last write can also fail while the broker stops.
         match broker.failed().now_or_never() {
             Some(error) => Err(Error::from(BrokerError::Failed(error)).into()),
@@ -62,14 +67,6 @@ impl Server {
                 Ok(None)
             }
             error = broker.failed() => Ok(Some(error)),
-        }
-    }
-
-    /// Stops the broker gracefully, unless another signal arrives.
-    pub(crate) async fn stop(&mut self, app: Application) -> Result<()> {
-        tokio::select! {
-            _ = app.stop() => Ok(()),
-            _ = self.signals.next() => bail!(Error::Interrupted),
         }
     }
 }

@@ -1,9 +1,10 @@
-//! Handles Ctrl-C and SIGTERM.
+//! Removes a temporary file at Ctrl-C or SIGTERM.
 
 use std::path::Path;
 use std::{fs, io, process, thread};
 
 use anyhow::anyhow;
+use corriere::application::termination_signal;
 use tempfile::NamedTempFile;
 
 use crate::terminal::Terminal;
@@ -13,7 +14,7 @@ use crate::terminal::Terminal;
 pub(crate) fn temporary_file(directory: &Path, terminal: Terminal) -> io::Result<NamedTempFile> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The handlers come first, so that no signal can kill the process while the file exists.
-    let signal = runtime.block_on(async { stop_signal() })?;
+    let signal = runtime.block_on(async { termination_signal() }).map_err(io::Error::other)?;
     let file = NamedTempFile::new_in(directory)?;
     let path = file.path().to_owned();
     // The caller may be blocked on the network, so it cannot clean up itself.
@@ -24,26 +25,4 @@ pub(crate) fn temporary_file(directory: &Path, terminal: Terminal) -> io::Result
         process::exit(2);
     });
     Ok(file)
-}
-
-/// Installs the signal handlers now, and returns a future of the first signal's name. Needs a runtime.
-#[cfg(unix)]
-pub(crate) fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => "Ctrl-C",
-            _ = terminate.recv() => "SIGTERM",
-        }
-    })
-}
-
-#[cfg(not(unix))]
-pub(crate) fn stop_signal() -> io::Result<impl Future<Output = &'static str>> {
-    let mut interrupt = tokio::signal::windows::ctrl_c()?;
-    Ok(async move {
-        interrupt.recv().await;
-        "Ctrl-C"
-    })
 }

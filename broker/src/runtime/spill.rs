@@ -320,7 +320,7 @@ mod tests {
     fn each_spilled_copy_of_a_shared_message_counts_towards_the_temp_limit() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 7 * LIMIT_BYTES_PER_ENTRY).unwrap();
-        let message = Arc::new(Message::bytes(vec![7]));
+        let message = Arc::new(Message::from_bytes(vec![7]));
         let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
         assert_eq!(written, 4);
         assert_eq!(store.usage().used, 7 * LIMIT_BYTES_PER_ENTRY);
@@ -331,7 +331,7 @@ mod tests {
     fn recipients_that_are_spilled_separately_share_one_record() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
-        let shared = Arc::new(Message::bytes(vec![7; 20_000]));
+        let shared = Arc::new(Message::from_bytes(vec![7; 20_000]));
         let copy =
             |id| corriere_store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
         for id in 0..3 {
@@ -354,7 +354,7 @@ mod tests {
             [(0..0, 0..10, 10), (0..9, 10..15, 10), (9..10, 0..0, 5), (10..15, 0..0, 0)]
         {
             store.remove(removed.map(StoredId).collect());
-            write(&store, added.map(|id| (StoredId(id), Arc::new(Message::bytes(vec![7])))).collect());
+            write(&store, added.map(|id| (StoredId(id), Arc::new(Message::from_bytes(vec![7])))).collect());
             let length = directory.path().join(FILE_NAME).metadata().unwrap().len();
             assert_eq!(length.div_ceil(BLOCK_BYTES), blocks);
         }
@@ -364,7 +364,7 @@ mod tests {
     fn corrupt_record_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let mut file = SpillFile { directory: directory.path().into(), limit: 4096, ..SpillFile::default() };
-        let message = Message::bytes(vec![7; 500]);
+        let message = Message::from_bytes(vec![7; 500]);
         let record = file.write(&message).unwrap();
         file.index.lock().insert(StoredId(1), (Arc::new(record), None));
         assert_eq!(file.read(StoredId(1)).unwrap().unwrap().body(), message.body());

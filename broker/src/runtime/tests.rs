@@ -65,7 +65,7 @@ fn options() -> ConnectOptions {
 
 /// Builds a send command. `expires_in` is in milliseconds.
 fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Command {
-    let mut message = Message::text("body");
+    let mut message = Message::from_text("body");
     let headers = message.headers_mut();
     headers.destination = Some(Destination::queue(queue).unwrap());
     headers.message_id = Some(MessageId { producer: queue.into(), sequence: 1 });

@@ -20,6 +20,6 @@ pub use plan::factories::PlannedFactory;
 pub use plan::{ConfigNotice, PlannedListener};
 #[doc(hidden)]
 pub use {
-    lifecycle::Signals,
-    plan::factories::{NamedFactory, check_address, vm_name},
+    lifecycle::{Harness, extension},
+    plan::factories::TEST_SCHEME,
 };

@@ -14,7 +14,7 @@ const TIME: &str = "corriereOccurrence";
 ///
 /// #[corriere::scheduled(every = "1h")]
 /// async fn chime(occurrence: Occurrence) {
-///     println!("it is {}:00 UTC", occurrence.time.0 / 3_600_000 % 24);
+///     println!("it is {}:00 UTC", occurrence.time.as_millis() / 3_600_000 % 24);
 /// }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ const TIME: &str = "corriereOccurrence";
 pub struct Occurrence {
     /// The time at which the run was due, which stays the same when it is retried. If someone has started the run by
     /// sending a message, this is the time of that send.
+    ///
+    /// Bind `time.as_millis()` in SQL, or convert the time with `SystemTime::from`.
     pub time: Timestamp,
 }
 

@@ -24,8 +24,26 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
     }
 }
 
+/// Rewrites the last field, the day of the week, where the parser would read it differently from Spring.
+fn with_spring_weekdays(expression: &str) -> String {
+    let Some((others, weekdays)) = expression.trim().rsplit_once(char::is_whitespace) else {
+        return expression.to_owned();
+    };
+    let rewrite = |entry: &str| {
+        if let Some(step) = entry.strip_prefix("*/") {
+            // Spring's week starts on Monday.
+            format!("1-7/{step}")
+        } else if let Some(end) = entry.strip_prefix("7-") {
+            format!("0-{end}")
+        } else {
+            entry.to_owned()
+        }
+    };
+    format!("{others} {}", weekdays.split(',').map(rewrite).collect::<Vec<_>>().join(","))
+}
+
 impl Recurrence {
-    /// Parses an expression, which must match some time after `now`.
+    /// Parses an expression as Spring does. It must match some time after `now`.
     pub(crate) fn cron(expression: &str, zone: TimeZone, now: Timestamp) -> Result<Self, String> {
         if !expression.is_ascii() {
             return Err("it is not ASCII".to_owned());
@@ -33,7 +51,8 @@ impl Recurrence {
         // Spring accepts `0/5` for `*/5`.
         let parser =
             CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).sloppy_ranges(true);
-        let cron = parser.build().parse(expression).map_err(|error| error.to_string())?;
+        let parser = parser.dom_and_dow(true).build();
+        let cron = parser.parse(&with_spring_weekdays(expression)).map_err(|error| error.to_string())?;
         let recurrence = Self::Cron(Box::new(cron), zone);
         match recurrence.after(now) {
             Some(_) => Ok(recurrence),
@@ -102,6 +121,30 @@ mod tests {
         assert_eq!(spring, ["2026-03-29T01:00Z", "2026-03-30T00:30Z"].map(at));
         let autumn = claims("30 2 * * *", "2026-10-24T12:00Z", "2026-10-26T12:00Z");
         assert_eq!(autumn, ["2026-10-25T00:30Z", "2026-10-26T01:30Z"].map(at));
+    }
+
+    #[test]
+    fn days_are_chosen_as_in_spring() {
+        // 1 January 2026 is a Thursday.
+        for (expression, days) in [
+            ("0 0 9 1-7 * MON", ["01-05", "02-02", "03-02"]),
+            ("0 9 13 * FRI", ["02-13", "03-13", "11-13"]),
+            ("0 0 9 */2 * MON", ["01-05", "01-19", "02-09"]),
+            ("0 0 9 ? * */2", ["01-02", "01-04", "01-05"]),
+            ("0 0 9 * * 7-1", ["01-04", "01-05", "01-11"]),
+            ("0 0 9 * * SAT-SUN", ["01-03", "01-04", "01-10"]),
+            ("0 0 9 L * ?", ["01-31", "02-28", "03-31"]),
+            ("0 0 9 LW * *", ["01-30", "02-27", "03-31"]),
+            ("0 0 9 ? * THUL", ["01-29", "02-26", "03-26"]),
+            ("0 0 9 ? * MON#2", ["01-12", "02-09", "03-09"]),
+        ] {
+            let mut time = at("2026-01-01T00:00Z");
+            let recurrence = Recurrence::cron(expression, TimeZone::UTC, time).unwrap();
+            for day in days {
+                time = recurrence.after(time).unwrap();
+                assert_eq!(time, at(&format!("2026-{day}T09:00Z")), "{expression}, {day}");
+            }
+        }
     }
 
     #[test]

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::occurrence::time_of;
 use super::store::in_time;
 use super::{Job, POLL_INTERVAL};
-use crate::listener::{Disposition, Invocation, ListenerError, Outcome};
+use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
 
-/// How long a worker waits for the lease before it returns its message. A shutdown waits for the worker.
+/// How long a worker waits for the lease before it returns its message.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(5);
 const NEVER: Timestamp = Timestamp(0);
 
@@ -43,7 +43,7 @@ impl Job {
         if in_time(self.load()).await?.covers(occurrence) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
-        let run = self.begin(occurrence).await?;
+        let run = self.begin(occurrence, invocation.shutdown()).await?;
         let mut completed = occurrence;
         if is_exclusive {
             let progress = in_time(self.load()).await?;
@@ -59,9 +59,12 @@ impl Job {
             // The inbox has skipped a duplicate, which does nothing for the later occurrences.
             completed = occurrence;
         }
-        if matches!(outcome, Outcome::Handled { .. }) {
+        match &outcome {
             // The run lasts until the container has committed its work.
-            invocation.on_success(run.succeed(completed));
+            Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
+            // Release the lease before the process ends, so that the next instance need not wait for it.
+            Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
+            Outcome::Failed(_) => run.fail(occurrence),
         }
         Ok(outcome)
     }
@@ -73,18 +76,20 @@ impl Job {
     }
 
     /// Waits for the lease, unless runs may overlap. A separate task renews it, in case the handler blocks its thread.
-    async fn begin(&self, occurrence: Timestamp) -> Result<Run> {
+    async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<Run> {
         let (job, store, holder) = (self.id, Arc::clone(&self.store), ConnectionId::unique().to_string());
         let (is_exclusive, start) = (!self.settings.allow_overlap, Instant::now());
         while is_exclusive && !in_time(store.lease(&holder)).await? {
             ensure!(start.elapsed() < MAX_LEASE_WAIT, "job `{job}` is waiting for its previous run to end");
             sleep(POLL_INTERVAL).await;
+            shutdown.check()?;
         }
         let (result, mut ended) = oneshot::channel();
         let task = tokio::spawn(async move {
             let (completed, failed) = loop {
                 match timeout(store.renewal_interval(), &mut ended).await {
-                    Ok(Ok(completed)) => break (completed, NEVER),
+                    Ok(Ok(result)) => break result,
+                    Ok(Err(_)) if shutdown.is_requested() => break (NEVER, NEVER),
                     Ok(Err(_)) => break (NEVER, occurrence),
                     Err(_) if is_exclusive => match in_time(store.lease(&holder)).await {
                         Ok(true) => {}
@@ -104,16 +109,21 @@ impl Job {
     }
 }
 
-/// A run in progress. Dropping it records a failure, and releases the lease.
+/// A run in progress. Dropping it releases the lease, and records a failure unless the listener is stopping.
 struct Run {
-    result: oneshot::Sender<Timestamp>,
+    /// The latest completed occurrence and the failed one.
+    result: oneshot::Sender<(Timestamp, Timestamp)>,
     task: JoinHandle<()>,
 }
 
 impl Run {
     /// Records that the occurrences up to `completed` are covered, and releases the lease.
     async fn succeed(self, completed: Timestamp) {
-        _ = self.result.send(completed);
+        _ = self.result.send((completed, NEVER));
         _ = self.task.await;
+    }
+
+    fn fail(self, occurrence: Timestamp) {
+        _ = self.result.send((NEVER, occurrence));
     }
 }

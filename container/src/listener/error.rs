@@ -7,6 +7,11 @@ use std::time::Duration;
 
 use corriere_templates::TemplateError;
 
+use super::ShuttingDown;
+
+/// A postponed message keeps its position and has no limit, so without a delay it would starve the others.
+const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
+
 type DynError = dyn StdError + Send + Sync;
 
 /// The underlying error: a boxed standard error, an `anyhow::Error` or an `eyre::Report`.
@@ -65,6 +70,25 @@ impl ListenerError {
     #[must_use]
     pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: Some(delay) }, source)
+    }
+
+    /// Asks for the message again after `delay`, or 100 ms if that is longer, without using up an attempt. Nothing limits
+    /// how often a message is postponed, so use [`retry_after`](Self::retry_after) if the wait may never end.
+    ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// #[jms_listener(queue = "reports")]
+    /// async fn import(path: String) -> Result<(), ListenerError> {
+    ///     if !std::fs::exists(&path)? {
+    ///         return Err(ListenerError::postpone(secs(30), "the upload has not finished"));
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn postpone(delay: Duration, source: impl Into<Self>) -> Self {
+        Self::new(Disposition::Postpone { delay: delay.max(MIN_POSTPONEMENT) }, source)
     }
 
     /// Creates a permanent error. The message is dead-lettered immediately.
@@ -229,6 +253,9 @@ impl IntoListenerError<false> for Box<dyn StdError> {
     fn into_listener_error(self) -> ListenerError {
         // The box cannot move between threads. Keep the error types that the container inspects, and reduce
         // any other error to its text.
+        if ShuttingDown::is_cause_of(&*self) {
+            return ShuttingDown.into();
+        }
         let known = self.downcast::<ErrorWrapper>().map(|wrapper| wrapper.0);
         known
             .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))

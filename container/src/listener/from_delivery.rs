@@ -7,7 +7,7 @@ use corriere_templates::{ConversionError, JmsTemplate};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
-use super::{Invocation, ListenerError};
+use super::{Invocation, ListenerError, Shutdown};
 use crate::beans::{Bean, BeanRequest};
 
 /// A type that can be an argument of a `#[jms_listener]` function.
@@ -134,6 +134,13 @@ impl FromDelivery for Headers {
 impl FromDelivery for Properties {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.message().properties().clone())
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl FromDelivery for Shutdown {
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        Ok(invocation.shutdown())
     }
 }
 

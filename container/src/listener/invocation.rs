@@ -3,11 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
 use parking_lot::Mutex;
 
-use super::{BoxFuture, ListenerThread};
+use super::{BoxFuture, ListenerError, ListenerThread, Shutdown, ShuttingDown};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 
 /// The context of one handler call, from which the arguments are extracted.
@@ -29,6 +30,8 @@ pub struct Invocation {
     pub(crate) converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
+    /// `None` outside a container.
+    pub(crate) shutdown: Option<Shutdown>,
     /// The metadata of the handler argument that is currently being extracted.
     argument: BeanArgument,
 }
@@ -56,6 +59,7 @@ impl Invocation {
             converter,
             beans,
             thread: None,
+            shutdown: None,
             argument,
         }
     }
@@ -75,6 +79,18 @@ impl Invocation {
 
     pub(super) fn thread(&self) -> Arc<ListenerThread> {
         self.thread.clone().unwrap_or_default()
+    }
+
+    /// Returns the handle that tells whether the listener has begun to stop.
+    #[must_use]
+    pub fn shutdown(&self) -> Shutdown {
+        self.shutdown.clone().unwrap_or_default()
+    }
+
+    /// Returns whether `error` says that the handler has stopped early because its listener is stopping.
+    pub(crate) fn is_interrupted_by(&self, error: &ListenerError) -> bool {
+        self.shutdown.as_ref().is_some_and(Shutdown::is_requested)
+            && catch_panic_sync(|| ShuttingDown::is_cause_of(error.source())).unwrap_or(false)
     }
 
     /// Returns the listener id.

@@ -24,6 +24,7 @@ pub mod returned;
 #[cfg(feature = "sql")]
 pub(crate) mod saga_context;
 mod saga_input;
+mod shutdown;
 mod thread;
 #[cfg(feature = "sql")]
 mod unit_of_work;
@@ -47,6 +48,7 @@ pub use probe::{
 };
 pub use reply::{IntoReply, OutgoingReply, Reply};
 pub use saga_input::SagaInput;
+pub use shutdown::{Shutdown, ShuttingDown};
 #[cfg(feature = "validation")]
 pub use valid::Valid;
 

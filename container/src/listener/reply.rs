@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::message::GROUP_ID;
 use corriere_core::{DeliveryMode, Message, Priority, SendOptions, Value};
 use corriere_templates::{DestinationRef, MessageConverter};
 use serde::Serialize;
@@ -89,17 +90,24 @@ impl<T> Reply<T> {
         self
     }
 
+    /// Sets the reply's message group. Default: the group of the input, unless the reply answers a request or the
+    /// listener sets `inherit_group = false`.
+    #[must_use]
+    pub fn group(self, id: impl AsRef<str>) -> Self {
+        self.property(GROUP_ID, id.as_ref())
+    }
+
     /// Sets `JMSCorrelationID`, overriding the value taken from the request.
     #[must_use]
-    pub fn correlation_id(mut self, correlation_id: impl Into<Arc<str>>) -> Self {
-        self.correlation_id = Some(correlation_id.into());
+    pub fn correlation_id(mut self, correlation_id: impl AsRef<str>) -> Self {
+        self.correlation_id = Some(correlation_id.as_ref().into());
         self
     }
 
     /// Sets the reply's `JMSType` header.
     #[must_use]
-    pub fn message_type(mut self, message_type: impl Into<Arc<str>>) -> Self {
-        self.message_type = Some(message_type.into());
+    pub fn message_type(mut self, message_type: impl AsRef<str>) -> Self {
+        self.message_type = Some(message_type.as_ref().into());
         self
     }
 

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use corriere_core::provider::Capability;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::chain::Chain;
+use super::pool::BlockingRetry;
 use super::shared::Shared;
 use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
 };
 use crate::listener::current::ContainerId;
-use crate::listener::{AckMode, Concurrency, ListenerDef};
+use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -97,6 +99,7 @@ impl ListenerContainer {
             let can_start = *state == ContainerState::Stopped && !shared.is_closed.load(Ordering::SeqCst);
             if can_start {
                 *shared.report.lock() = watch::Sender::new(None);
+                *shared.shutdown.lock() = Shutdown::default();
                 *state = ContainerState::Running;
             }
             can_start
@@ -175,7 +178,8 @@ impl ListenerContainer {
     }
 
     /// Stops receiving and waits for running handlers to finish. If the shutdown timeout expires, the
-    /// messages of unfinished handlers are released for redelivery. Repeated calls return the same report.
+    /// messages of unfinished handlers are released for redelivery, which costs them no attempt. Repeated calls return
+    /// the same report.
     ///
     /// If the container's own handler calls this method, the call returns immediately and the container stops
     /// after the handler returns. Dropping the future does not cancel the shutdown.
@@ -196,6 +200,11 @@ impl ListenerContainer {
     /// Starts a graceful and permanent shutdown, and returns without waiting for the container to stop.
     pub(crate) fn close(&self) {
         drain::close(self.shared());
+    }
+
+    /// Like [`Self::close`], but waits for the handlers for at most `limit`, if the shutdown timeout is longer.
+    pub(crate) fn close_within(&self, limit: Duration) {
+        drain::close_within(self.shared(), limit);
     }
 
     /// Simulates a process crash. See [`drain::kill`].
@@ -260,7 +269,12 @@ impl ListenerContainer {
         let shared = self.shared();
         let summary = shared.pool().summary();
         let stalled = shared.pool().stalled(shared.settings.options.stall_threshold);
+        let retries = shared.pool().blocking_retries();
+        let is_running = shared.state() == ContainerState::Running;
+        let threshold = shared.settings.options.stall_threshold;
+        let blocking_retry = retries.iter().find(|retry| is_running && retry.since.elapsed() >= threshold);
         ContainerStatus {
+            held_up: blocking_retry.map(BlockingRetry::describe),
             state: shared.state(),
             workers: summary.workers,
             busy: summary.busy,

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::client::{Input, Pipeline};
+use corriere_core::message::{BINARY_KEY, GROUP_ID};
 use corriere_core::panic::{catch_panic, catch_panic_sync};
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Delivery, Destination, DiscardReason, Error, Message, SendOptions, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::future::try_join_all;
@@ -19,7 +20,7 @@ use tracing::Instrument;
 use super::chain::Chain;
 use super::failure::{Failure, ReplyError};
 use super::pool::ActiveInvocation;
-use super::settlement::{SessionState, Settlement, release_for, report};
+use super::settlement::{SessionState, Settlement, note_local_delay, release_for, report};
 use super::settler::{Finished, Settler};
 use super::shared::Shared;
 use super::{DeliveryOutcome, span};
@@ -96,6 +97,7 @@ pub(super) async fn handle(
     let mut invocation =
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
             .on_thread(busy.thread.clone());
+    invocation.shutdown = Some(shared.shutdown.lock().clone());
     #[cfg(feature = "sql")]
     if shared.listener.saga.is_some() {
         invocation.saga = Some(super::saga_step::context(shared));
@@ -169,7 +171,9 @@ async fn call_and_settle(
     #[cfg(feature = "sql")]
     let _responder = crate::listener::inbox::Responder::register(invocation);
     let mut result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
-        Outcome::Handled { reply: Some(reply) } => prepare_reply(shared, invocation.delivery(), *reply),
+        Outcome::Handled { reply: Some(reply) } => {
+            prepare_reply(shared, session, invocation.delivery(), *reply)
+        }
         Outcome::Handled { reply: None } => Ok(None),
         Outcome::Failed(error) => Err(error),
     };
@@ -214,10 +218,14 @@ async fn call_and_settle(
     let result = invocation.complete_inbox(result).await;
     Progress::Done(match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
+        (Err(error), _) if invocation.is_interrupted_by(&error) => {
+            Box::pin(requeue_interrupted(shared, session, Failure::from_error(error))).await
+        }
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
             #[cfg(feature = "sql")]
             let failure = Box::pin(super::saga_step::on_failure(shared, invocation, failure)).await;
+            note_local_delay(shared, worker, delivery, &failure);
             Box::pin(fail(shared, session, delivery, failure)).await
         }
         (Err(error), _) => {
@@ -301,6 +309,22 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
     if delivery.is_settled() { Ok(()) } else { delivery.acknowledge_pipelined().await }
 }
 
+/// Returns the messages of a handler that stopped early for a shutdown. That is no failure, so neither the error handler
+/// nor a saga's instance learns of it.
+async fn requeue_interrupted(shared: &Shared, session: &Session, failure: Failure) -> Settlement {
+    if let Err(error) = session.requeue_interrupted().await {
+        shared.report_error(&error);
+        let outcome = DeliveryOutcome::Unsettled;
+        let (failure, panicked) = (Some(failure.text), failure.panicked);
+        return Settlement { outcome, failure, panicked, session_state: SessionState::Broken };
+    }
+    tracing::info!(
+        listener = shared.listener.id,
+        "the handler stopped early; its message will be redelivered"
+    );
+    Settlement { session_state: SessionState::Requeued, ..Settlement::success(DeliveryOutcome::Redelivered) }
+}
+
 /// Returns the messages of a failed batch to the broker. The failure does not count towards their redelivery
 /// limit, because the container does not yet know which message caused it.
 async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure: Failure) -> Settlement {
@@ -348,6 +372,7 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
 /// Addresses a reply and runs the send middleware. Returns `None` if it has nowhere to go.
 fn prepare_reply(
     shared: &Shared,
+    session: &Session,
     delivery: &Delivery,
     reply: OutgoingReply,
 ) -> Result<Option<Box<PreparedReply>>, ListenerError> {
@@ -373,10 +398,29 @@ fn prepare_reply(
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
+    let is_answer = request.reply_to.as_ref() == Some(destination);
+    // A saga orders its sends by instance, and a group would take this one out of that order.
+    if shared.settings.options.inherit_group && !is_answer && shared.listener.saga.is_none() {
+        inherit_group(session, delivery.message(), &mut reply);
+    }
     let span = shared.settings.send_chain.run(destination, &mut reply)?;
     let observation = SendObservation::start(span, destination, &reply);
     let (destination, options) = (destination.clone(), options.or(&shared.settings.reply_options));
     Ok(Some(Box::new(PreparedReply { destination, message: Arc::new(reply), options, observation })))
+}
+
+/// Gives `output` the group or the binary key of `input`, so that the next stage keeps their order too.
+fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
+    const KEYS: [&str; 2] = [GROUP_ID, BINARY_KEY];
+    let Some((name, key)) = KEYS.into_iter().find_map(|name| Some((name, input.properties().get(name)?)))
+    else {
+        return;
+    };
+    let has_own = KEYS.into_iter().any(|name| output.properties().get(name).is_some());
+    // Another client can put a group into a broker that has none, and the provider would reject the output.
+    if !has_own && session.connection().capabilities().has(Capability::MessageGroups) {
+        output.properties_mut_unchecked().set_unchecked(name, key.clone());
+    }
 }
 
 async fn send_reply(session: &Session, reply: PreparedReply) -> Result<(), ListenerError> {

@@ -1,16 +1,20 @@
 //! Shuts a listener container down gracefully by waiting for its running handlers.
+//!
+//! A stop is not a failure of the messages that it interrupts. Closing their session would cost each an attempt, so they
+//! are requeued first.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use corriere_core::Release;
-use corriere_core::provider::CauseKind;
+use corriere_core::Session;
+use futures_util::future::join_all;
 
 use super::pool::ActiveInvocation;
-use super::settlement::{cause, notify};
+use super::settlement::notify;
 use super::shared::Shared;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
+use crate::listener::AckMode;
 
 /// Timeout for each cleanup step (aborting tasks, releasing messages, closing), in case the broker is
 /// unresponsive.
@@ -18,6 +22,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stops receiving and spawns a task that completes the shutdown. Idempotent.
 pub(super) fn begin(shared: &Arc<Shared>) {
+    begin_within(shared, Duration::MAX);
+}
+
+fn begin_within(shared: &Arc<Shared>, limit: Duration) {
     let began = shared.state.send_if_modified(|state| match state {
         ContainerState::Running | ContainerState::Paused => {
             *state = ContainerState::Stopping;
@@ -26,16 +34,30 @@ pub(super) fn begin(shared: &Arc<Shared>) {
         ContainerState::Stopping | ContainerState::Stopped => false,
     });
     if began {
-        shared.runtime().spawn(drain(Arc::clone(shared)));
+        let shutdown = shared.shutdown.lock().clone();
+        shutdown.request();
+        shared.runtime().spawn(drain(Arc::clone(shared), shared.settings.shutdown_timeout.min(limit)));
     }
 }
 
 /// Stops the container permanently. Idempotent.
 pub(super) fn close(shared: &Arc<Shared>) {
+    close_within(shared, Duration::MAX);
+}
+
+/// Like [`close`], but `limit` caps the shutdown timeout.
+pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
     shared.is_closed.store(true, Ordering::SeqCst);
-    begin(shared);
+    begin_within(shared, limit);
     if shared.state() == ContainerState::Stopped {
         shared.drop_beans_if_closed();
+    }
+}
+
+/// Takes the session of a worker that exits, and keeps it if the application may still be processing its messages.
+pub(super) fn leave_session(shared: &Shared, session: Session) {
+    if shared.settings.acknowledge == AckMode::Manual && shared.is_stopping() {
+        shared.manual_sessions.lock().push(session);
     }
 }
 
@@ -51,15 +73,16 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
     async move {
         // A handler that blocks or never yields cannot be aborted.
         let _ = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(&shared)).await;
+        shared.manual_sessions.lock().clear();
         drop(shared.connector.take());
         finish(&shared, StopReport::default());
     }
 }
 
-async fn drain(shared: Arc<Shared>) {
+async fn drain(shared: Arc<Shared>, timeout: Duration) {
     let idle = wait_for_workers(&shared);
     // Use real time, so that shutdown completes even with a manual test clock.
-    let in_time = tokio::time::timeout(shared.settings.shutdown_timeout, idle).await.is_ok();
+    let in_time = tokio::time::timeout(timeout, idle).await.is_ok();
     let abandoned = if in_time { Vec::new() } else { abandon(&shared).await };
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
@@ -95,17 +118,11 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
         .into_iter()
         .filter(|(_, invocation)| !invocation.finished.load(Ordering::Acquire))
         .collect();
-    // These workers were waiting for the broker, and a handler that runs behind a blocked reply may be waiting too.
-    let blocked: Vec<u64> = unfinished
-        .iter()
-        .filter(|(_, invocation)| invocation.has_succeeded)
-        .map(|(worker, _)| *worker)
-        .collect();
     let tasks: Vec<_> = unfinished
         .into_iter()
         .map(|(worker, invocation)| {
-            let (shared, is_blocked) = (Arc::clone(shared), blocked.contains(&worker));
-            tokio::spawn(async move { release_abandoned(&shared, worker, &invocation, is_blocked).await })
+            let shared = Arc::clone(shared);
+            tokio::spawn(async move { release_abandoned(&shared, worker, &invocation).await })
         })
         .collect();
     let mut abandoned = Vec::with_capacity(tasks.len());
@@ -116,13 +133,11 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     abandoned
 }
 
-/// Releases a message for redelivery after its handler exceeded the shutdown timeout. Does nothing if the
-/// message is already settled. The release does not use up an attempt if the worker `is_blocked` by the broker.
+/// Requeues the unsettled messages of a worker whose handler exceeded the shutdown timeout.
 async fn release_abandoned(
     shared: &Shared,
     worker: u64,
     invocation: &ActiveInvocation,
-    is_blocked: bool,
 ) -> AbandonedInvocation {
     let reason = if invocation.has_succeeded {
         "the reply or commit was not confirmed before the shutdown timeout"
@@ -137,13 +152,7 @@ async fn release_abandoned(
         // The aborted worker has requeued the message or submitted its commit, and neither is confirmed.
         DeliveryOutcome::Unsettled
     } else {
-        let (delay, kind) = if is_blocked {
-            (Some(Duration::ZERO), CauseKind::Overtaken)
-        } else {
-            (None, CauseKind::Failure)
-        };
-        let release = Release::Redeliver { delay, cause: cause(shared.listener.id, kind, reason) };
-        match tokio::time::timeout(STEP_TIMEOUT, invocation.delivery.release(release)).await {
+        match tokio::time::timeout(STEP_TIMEOUT, invocation.delivery.session().requeue_interrupted()).await {
             // If a commit is still in flight, its outcome is unknown.
             Ok(Ok(())) if was_settled => DeliveryOutcome::FailedAfterSettling,
             Ok(Ok(())) => DeliveryOutcome::Redelivered,
@@ -177,8 +186,13 @@ async fn release_abandoned(
 /// Closes the connection, but waits at most `STEP_TIMEOUT` because a stuck blocking handler can delay the
 /// close. After the timeout, the close continues in the background.
 async fn close_connection(shared: &Shared) {
+    let sessions = std::mem::take(&mut *shared.manual_sessions.lock());
     let Some(connection) = shared.connector.take() else { return };
-    let closing = tokio::spawn(async move { connection.close().await });
+    let closing = tokio::spawn(async move {
+        // This fails only if the session or its connection has ended, which has returned the messages.
+        join_all(sessions.iter().map(Session::requeue_interrupted)).await;
+        connection.close().await
+    });
     if let Ok(Ok(Err(error))) = tokio::time::timeout(STEP_TIMEOUT, closing).await {
         tracing::warn!(listener = shared.listener.id, %error, "failed to close connection");
     }

@@ -28,7 +28,29 @@ struct Entry {
     /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
     /// nothing else until the delay has passed.
     awaits_redelivery: bool,
+    blocking_retry: Option<BlockingRetry>,
+    /// The start and the length of the last delay to end, among those that would end with the worker's consumer.
+    local_delay: Option<(Instant, Duration)>,
     task: Option<AbortHandle>,
+}
+
+/// A message whose retries keep a worker from receiving any other.
+#[derive(Clone, Debug)]
+pub(super) struct BlockingRetry {
+    pub(super) message_id: String,
+    /// The time of the first failure.
+    pub(super) since: Instant,
+}
+
+impl BlockingRetry {
+    pub(super) fn describe(&self) -> String {
+        format!(
+            "the retries of message {} have held up later messages for longer than `stall_threshold`; to let them \
+             pass, send messages with a group, raise `concurrency`, or set `redelivery.non_blocking = true` or \
+             `redelivery = \"patient\"`",
+            self.message_id
+        )
+    }
 }
 
 impl Entry {
@@ -139,6 +161,8 @@ impl Pool {
         if let Some(worker) = self.workers.get_mut(&id) {
             if invocation.is_some() {
                 worker.awaits_redelivery = false;
+            } else if !worker.awaits_redelivery {
+                worker.blocking_retry = None;
             }
             worker.invocation = invocation;
         }
@@ -167,11 +191,34 @@ impl Pool {
         }
     }
 
-    /// Marks the worker as unavailable until its next handler invocation.
-    pub(super) fn await_redelivery(&mut self, id: u64) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.awaits_redelivery = true;
+    /// Marks the worker as unavailable until its next handler invocation. `blocker` is the id of the released message,
+    /// if the worker receives no other in the meantime.
+    pub(super) fn await_redelivery(&mut self, id: u64, blocker: Option<String>) {
+        let Some(worker) = self.workers.get_mut(&id) else { return };
+        worker.awaits_redelivery = true;
+        if worker.blocking_retry.as_ref().map(|retry| &retry.message_id) != blocker.as_ref() {
+            worker.blocking_retry =
+                blocker.map(|message_id| BlockingRetry { message_id, since: Instant::now() });
         }
+    }
+
+    /// Records a redelivery delay that lasts only as long as the worker's consumer.
+    pub(super) fn start_local_delay(&mut self, id: u64, delay: Duration) {
+        if let Some(worker) = self.workers.get_mut(&id)
+            && worker.local_delay.is_none_or(|(start, length)| length.saturating_sub(start.elapsed()) < delay)
+        {
+            worker.local_delay = Some((Instant::now(), delay));
+        }
+    }
+
+    /// Returns whether closing the worker's consumer would redeliver a message early, and so waste an attempt.
+    pub(super) fn has_local_delay(&self, id: u64) -> bool {
+        let delay = self.workers.get(&id).and_then(|worker| worker.local_delay);
+        delay.is_some_and(|(start, length)| start.elapsed() < length)
+    }
+
+    pub(super) fn blocking_retries(&self) -> Vec<BlockingRetry> {
+        self.workers.values().filter_map(|worker| worker.blocking_retry.clone()).collect()
     }
 
     pub(super) fn remove(&mut self, id: u64) {

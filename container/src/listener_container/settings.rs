@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::SubscriptionKind;
-use corriere_core::{Clock, ConnectionFactory, Destination, Selector, SendOptions};
+use corriere_core::redelivery::RetryScope;
+use corriere_core::{Clock, ConnectionFactory, Destination, RedeliveryOverrides, Selector, SendOptions};
 use corriere_templates::send_middleware::SendChain;
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
 use tokio_util::sync::CancellationToken;
@@ -154,6 +155,18 @@ impl ContainerSettings {
         } else {
             None
         }
+    }
+
+    /// Returns the redelivery settings of the listener and its URL, with the order that the listener promises.
+    pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
+        let own = &self.options.redelivery;
+        let mut overrides =
+            self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
+        let is_sequential = self.concurrency.upper() == 1 || self.destination.consumer_exclusive();
+        // The occurrences of a job do not depend on each other.
+        let keeps_order = (is_sequential && self.job.is_none()) || overrides.non_blocking == Some(false);
+        overrides.scope = if keeps_order { RetryScope::GroupOrConsumer } else { RetryScope::Group };
+        overrides
     }
 
     /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic, or the

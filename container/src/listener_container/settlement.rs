@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use corriere_core::message::BINARY_KEY;
 use corriere_core::panic::catch_panic_sync;
-use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Delivery, Error, Release};
+use corriere_core::provider::{Capability, Cause, CauseKind};
+use corriere_core::{Delivery, Error, RedeliveryPolicy, Release};
 #[cfg(feature = "metrics")]
 use corriere_templates::telemetry::metrics::SecondsSince;
 use tracing::Span;
@@ -67,8 +68,9 @@ pub(super) fn report(
     }
     if settlement.outcome == DeliveryOutcome::Redelivered && settlement.session_state == SessionState::Usable
     {
-        // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
-        shared.pool().await_redelivery(worker);
+        // The broker may send this worker nothing during the redelivery delay, so it cannot see a backlog build up.
+        let blocker = deliveries.first().filter(|delivery| blocks_worker(shared, delivery));
+        shared.pool().await_redelivery(worker, blocker.and_then(|it| it.headers().jms_message_id()));
         shared.grow();
     }
     if shared.settings.observer.is_none() && settlement.failure.is_none() {
@@ -99,6 +101,43 @@ pub(super) fn report(
     }
 }
 
+/// Returns whether a redelivery delay ends when its consumer closes, as on ActiveMQ. Our broker keeps delays itself,
+/// and the providers without atomic transactions keep them for all workers together.
+pub(super) fn delay_ends_with_consumer(shared: &Shared, delivery: &Delivery) -> bool {
+    !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery)
+        && shared.settings.factory.provider().is_ok_and(|it| it.has_atomic_transactions())
+}
+
+/// Tells the pool if the delay of a failed message runs in the worker's consumer.
+pub(super) fn note_local_delay(shared: &Shared, worker: u64, delivery: &Delivery, failure: &Failure) {
+    if !delay_ends_with_consumer(shared, delivery) {
+        return;
+    }
+    let delay = match failure.disposition {
+        Disposition::Redeliver { delay: Some(delay) } | Disposition::Postpone { delay } => delay,
+        Disposition::Redeliver { delay: None } if !delivery.is_last_attempt() => {
+            let policy = shared.settings.redelivery().apply_to(&RedeliveryPolicy::default());
+            policy.delay_after(delivery.delivery_count())
+        }
+        _ => return,
+    };
+    shared.pool().start_local_delay(worker, delay);
+}
+
+/// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.
+fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
+    let (settings, message) = (&shared.settings, delivery.message());
+    let is_grouped = message.group_id().is_some() || message.properties().get(BINARY_KEY).is_some();
+    // Our broker tracks no groups in an unshared subscription.
+    let blocks_for_group = is_grouped
+        && settings.destination.is_topic()
+        && !settings.subscription.is_shared()
+        && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
+    let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
+    !delivery.is_last_attempt()
+        && (blocks_for_group || policy.blocks_consumer(CauseKind::Failure, is_grouped))
+}
+
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
     #[cfg(feature = "metrics")]
@@ -116,7 +155,7 @@ pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
 }
 
 /// Builds the [`Cause`] that tells the broker why a delivery failed.
-pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
+fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
     Cause::failure(text).with_kind(kind).with_listener(Some(listener.into()))
 }
 

@@ -274,9 +274,11 @@ impl Settler {
         self.break_session(&group, error).await;
     }
 
-    /// Returns whether a message that is redelivered holds back the later ones.
-    fn keeps_order(&self) -> bool {
-        self.has_atomic_commits && self.shared.settings.options.redelivery.non_blocking != Some(true)
+    /// Returns whether the later messages must follow `finished` if it is redelivered.
+    fn keeps_order(&self, finished: &Finished) -> bool {
+        let is_grouped = finished.input.delivery().message().group_id().is_some();
+        self.has_atomic_commits
+            && (is_grouped || self.shared.settings.options.redelivery.non_blocking != Some(true))
     }
 
     /// Retries or releases a message that the broker has rejected on its own.
@@ -289,7 +291,7 @@ impl Settler {
         };
         let wants_retry =
             matches!(failure, Some(Failure { disposition: Disposition::Redeliver { delay: None }, .. }));
-        if error.is_full() && can_retry && wants_retry && self.has_work_to_keep() {
+        if error.is_full() && can_retry && wants_retry && self.has_work_to_keep(&finished) {
             self.put_back(vec![finished]);
             self.back_off(&error).await;
         } else {
@@ -298,8 +300,8 @@ impl Settler {
     }
 
     /// Returns whether a redelivery would needlessly repeat the handlers of later messages.
-    fn has_work_to_keep(&self) -> bool {
-        self.keeps_order()
+    fn has_work_to_keep(&self, finished: &Finished) -> bool {
+        self.keeps_order(finished)
             && self.shared.state() == ContainerState::Running
             && !self.state.lock().waiting.is_empty()
     }
@@ -323,6 +325,7 @@ impl Settler {
         finished.observe_reply(Some(&error));
         let (release, settlement) = match &failure {
             Some(failure) => {
+                settlement::note_local_delay(&self.shared, self.worker, finished.input.delivery(), failure);
                 let (release, outcome) = settlement::release_for(&self.shared, failure);
                 let (text, panicked) = (failure.text.clone(), failure.panicked);
                 (release, Settlement { failure: Some(text), panicked, ..Settlement::success(outcome) })
@@ -333,7 +336,7 @@ impl Settler {
             }
         };
         let is_broken = settlement.session_state == SessionState::Broken;
-        let holds_back = self.keeps_order() && matches!(release, Release::Redeliver { .. });
+        let holds_back = self.keeps_order(&finished) && matches!(release, Release::Redeliver { .. });
         let was_last_attempt = finished.input.delivery().is_last_attempt();
         // Nothing may suspend between the two releases, or the worker could receive a message in between.
         let released = self.pipeline.release(&finished.input, release);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere_core::Error;
 use corriere_core::panic::catch_panic_sync;
+use corriere_core::{Error, Session};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -14,8 +14,8 @@ use super::chain::Chain;
 use super::connector::Connector;
 use super::pool::{Pool, Summary};
 use super::{ContainerSettings, ContainerState, StopReport};
-use crate::listener::ListenerDef;
 use crate::listener::current::ContainerId;
+use crate::listener::{ListenerDef, Shutdown};
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -37,6 +37,11 @@ pub(super) struct Shared {
     /// The channel that publishes the `StopReport` when the container has stopped. A restart creates a new
     /// channel instead of resetting this one, so that tasks still waiting for the previous report receive it.
     pub(super) report: Mutex<watch::Sender<Option<StopReport>>>,
+    /// Tells the handlers that the container is stopping. A restart replaces it.
+    pub(super) shutdown: Mutex<Shutdown>,
+    /// The sessions of stopped `manual` workers. The application can acknowledge their messages until the connection
+    /// closes.
+    pub(super) manual_sessions: Mutex<Vec<Session>>,
     /// Whether the container has been stopped permanently and cannot be restarted.
     pub(super) is_closed: AtomicBool,
     /// Number of connection failures since a worker last subscribed.
@@ -78,6 +83,8 @@ impl Shared {
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
+            shutdown: Mutex::default(),
+            manual_sessions: Mutex::default(),
             is_closed: AtomicBool::new(false),
             connection_failures: AtomicU32::new(0),
             reply_warning_given: AtomicBool::new(false),

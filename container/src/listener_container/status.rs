@@ -45,6 +45,9 @@ pub struct ContainerStatus {
     /// A description of the fault, such as an open circuit breaker, that caused middleware to pause the
     /// listener.
     pub suspended: Option<String>,
+    /// A description of the message whose retries have held up later messages for longer than `stall_threshold`,
+    /// with the settings that would let them pass.
+    pub held_up: Option<String>,
 }
 
 impl ContainerStatus {
@@ -55,7 +58,11 @@ impl ContainerStatus {
         let Self { stalled, workers, .. } = self;
         let stall =
             (*stalled > 0).then(|| format!("{stalled} of {workers} handlers exceeded `stall_threshold`"));
-        self.connection_error.clone().or(stall).or_else(|| self.suspended.clone())
+        self.connection_error
+            .clone()
+            .or(stall)
+            .or_else(|| self.suspended.clone())
+            .or_else(|| self.held_up.clone())
     }
 }
 

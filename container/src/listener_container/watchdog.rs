@@ -1,7 +1,9 @@
-//! Warns about handlers that do not return.
+//! Warns about handlers that do not return, and about retries that hold up a queue.
 
 use std::sync::Arc;
 use std::time::Instant;
+
+use corriere_core::text::Escaped;
 
 use super::shared::Shared;
 
@@ -27,6 +29,15 @@ pub(super) async fn watch(shared: Arc<Shared>) {
                     "handler has not returned after {threshold:?}; set `timeout` to cancel stalled handlers, \
                      or raise `stall_threshold`"
                 );
+            }
+        }
+        let retries = shared.pool().blocking_retries();
+        for retry in retries {
+            let waited = now.duration_since(retry.since);
+            if waited < threshold {
+                delay = delay.min(threshold.saturating_sub(waited));
+            } else if previous_check.duration_since(retry.since) < threshold {
+                tracing::warn!(listener = shared.listener.id, "{}", Escaped(&retry.describe()));
             }
         }
         previous_check = now;

@@ -8,9 +8,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{
-    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, RedeliveryOverrides, Session,
-};
+use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session};
 use tokio::sync::watch;
 
 use super::batcher::Batcher;
@@ -58,7 +56,7 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
         };
         match worker.use_session(&session, &mut batcher).await {
             Next::NewSession => {}
-            Next::Exit => return,
+            Next::Exit => return drain::leave_session(&worker.shared, session),
         }
     }
 }
@@ -194,7 +192,11 @@ impl ReceiveLoop<'_> {
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if !is_paused || !shared.settings.can_release_prefetch() => State::Subscribing,
-            Some(open) if !is_paused && self.worker.has_surplus(&open.consumer) => State::Subscribing,
+            Some(open)
+                if !is_paused && self.worker.has_surplus(&open.consumer) && self.worker.may_rebalance() =>
+            {
+                State::Subscribing
+            }
             Some(_) if !is_paused => State::Receiving,
             _ => State::Paused(pause),
         }
@@ -275,7 +277,10 @@ impl ReceiveLoop<'_> {
         let Worker { shared, id } = self.worker;
         let is_settling = self.settler.is_some_and(|settler| !settler.pipeline.is_empty());
         let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
-        if !is_settling && shared.update(|pool| pool.retire_idle(*id, keep_last_idle)) {
+        if !is_settling
+            && self.worker.may_rebalance()
+            && shared.update(|pool| pool.retire_idle(*id, keep_last_idle))
+        {
             return State::Leaving(Next::Exit);
         }
         State::Deciding
@@ -322,7 +327,14 @@ impl ReceiveLoop<'_> {
         {
             shared.grow();
         }
-        if delivery.message().group_id().is_some() && self.backlog.has_new_workers(shared.pool().summary()) {
+        // If a retry failed again after its consumer had closed, it would get no delay.
+        let keeps_consumer =
+            delivery.delivery_count() > 1 && super::settlement::delay_ends_with_consumer(shared, delivery);
+        if delivery.message().group_id().is_some()
+            && !keeps_consumer
+            && worker.may_rebalance()
+            && self.backlog.has_new_workers(shared.pool().summary())
+        {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
             close_consumer(consumer, settler).await;
         }
@@ -332,7 +344,7 @@ impl ReceiveLoop<'_> {
         if let Some(open) = consumer {
             // Most handlers finish at once, so the large future is created only when this one is polled.
             let should_release = async {
-                Box::pin(worker.wait_to_release_prefetch(&open.consumer)).await;
+                Box::pin(worker.wait_to_release_prefetch(&open.consumer, keeps_consumer)).await;
                 flush(settler).await;
             };
             tokio::select! {
@@ -389,9 +401,14 @@ impl Worker {
         }
     }
 
+    /// Returns whether the worker may close its consumer merely to spread the load.
+    fn may_rebalance(&self) -> bool {
+        !self.shared.pool().has_local_delay(self.id)
+    }
+
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because
     /// the container is stopping or another worker is free to handle them.
-    async fn wait_to_release_prefetch(&self, consumer: &Consumer) {
+    async fn wait_to_release_prefetch(&self, consumer: &Consumer, keeps_consumer: bool) {
         let can_release = self.shared.settings.can_release_prefetch();
         let mut state = self.shared.state.subscribe();
         let suspended = state.wait_for(|state| match state {
@@ -403,7 +420,12 @@ impl Worker {
             loop {
                 tokio::time::sleep(BACKLOG_THRESHOLD).await;
                 // A shared non-durable subscription would end if this consumer were its last one.
-                if consumer.has_buffered() && self.find_or_start_worker() && can_release {
+                if consumer.has_buffered()
+                    && self.find_or_start_worker()
+                    && can_release
+                    && !keeps_consumer
+                    && self.may_rebalance()
+                {
                     return;
                 }
             }
@@ -418,13 +440,12 @@ impl Worker {
     async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, Error> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
-        let redelivery = &self.shared.settings.options.redelivery;
         let options = ConsumerOptions::default()
             .with_prefetch(self.prefetch())
             .with_adaptive_prefetch(true)
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
-            .with_redelivery((*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()));
+            .with_redelivery(self.shared.settings.redelivery());
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?

@@ -101,6 +101,7 @@ impl Middleware for CircuitBreaker {
         // message fails, and only that failure counts.
         if matches!(error.disposition(), Disposition::Redeliver { .. })
             && invocation.deliveries().len() == 1
+            && !invocation.is_interrupted_by(&error)
             && let Some(delay) = self.on_failure(invocation.listener())
         {
             return Outcome::Failed(error.with_disposition(Disposition::Postpone { delay }));

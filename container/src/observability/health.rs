@@ -1,5 +1,8 @@
 //! Liveness and readiness checks.
 
+#[cfg(feature = "metrics")]
+mod sampler;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 #[cfg(feature = "metrics")]
-use super::sampler::Sampler;
+use self::sampler::Sampler;
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
 /// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.

@@ -8,8 +8,6 @@ mod health;
 mod log_writer;
 pub(crate) mod logging;
 mod monitor;
-#[cfg(feature = "metrics")]
-mod sampler;
 
 #[cfg(feature = "opentelemetry")]
 pub use corriere_templates::telemetry::propagation::continue_trace;

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::cargo_feature;
-
 use super::health::{Components, Health, Phase};
-use crate::config::{ConfigError, ConfigErrors, ManagementConfig};
-use crate::extension;
+use crate::config::ManagementConfig;
 
 /// The monitoring of one application. Dropping the monitor stops it.
 #[derive(Debug, Default)]
@@ -17,15 +14,6 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// Rejects `management.listen` if no extension would serve it.
-    pub(crate) fn check(config: &ManagementConfig, problems: &mut ConfigErrors) {
-        let is_served = extension::linked().iter().any(|it| it.phase() == extension::Phase::Management);
-        if !is_served && let Some(listen) = &config.listen {
-            let reason = format!("this key {}", cargo_feature::required("prometheus"));
-            problems.push(ConfigError::Invalid { location: listen.location.clone(), reason });
-        }
-    }
-
     pub(crate) fn start(config: &ManagementConfig) -> Self {
         let health = Health::new(config.health_timeout);
         Self {

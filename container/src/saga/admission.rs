@@ -76,6 +76,9 @@ pub(super) fn admit(instance: &Instance, route: &SagaRoute, message: &Message) -
             Admission::Reject("is failing on an earlier message")
         }
         Place::Last => Admission::WaitForTurn,
+        Place::Next if expiration(instance, message).is_some_and(|time| time <= instance.now()) => {
+            Admission::Reject("could not take this message before it expired")
+        }
         Place::Next if is_timeout => Admission::Call(SagaRole::Timeout),
         Place::Next => match instance.record.ending {
             Some(ending) => admit_to_ended(ending, route),
@@ -101,7 +104,16 @@ fn admit_to_unstarted(instance: &Instance, route: &SagaRoute, message: &Message)
         return Admission::Reject("did not start within an hour of this message");
     }
     let is_oldest = queued.map(|it| &it.name) == instance.record.queued.first().map(|it| &it.name);
-    Admission::WaitForStart(is_oldest.then_some(deadline))
+    let due_at = expiration(instance, message).map_or(deadline, |time| time.min(deadline));
+    Admission::WaitForStart(is_oldest.then_some(due_at))
+}
+
+/// Returns when `message` expires. For the copy of a stored message, that is when its original does.
+fn expiration(instance: &Instance, message: &Message) -> Option<Timestamp> {
+    match instance.queued(message) {
+        Some(queued) => queued.expires_at.map(Timestamp),
+        None => message.headers().expiration,
+    }
 }
 
 fn admit_to_ended(ending: Status, route: &SagaRoute) -> Admission {

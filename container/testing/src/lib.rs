@@ -94,7 +94,7 @@ impl TestApp {
         self
     }
 
-    /// Overrides a configuration key, for example `.set("broker.redelivery.maximum_redeliveries", 2)`.
+    /// Overrides a configuration key, for example `.set("listeners.on_order.redelivery.maximum_redeliveries", 2)`.
     /// Overrides take precedence over [`TestApp::config`], regardless of call order.
     pub fn set(mut self, key: &str, value: impl Into<config::ValueKind>) -> Self {
         self.overrides.push((key.to_owned(), value.into()));

@@ -11,7 +11,8 @@ use super::diagnostics::{ConfigError, ConfigErrors, origin, secret};
 use super::reader::ConfigReader;
 use super::source::file::{self, ConfigFile};
 use super::source::{environment, placeholder};
-use super::{Configuration, EffectiveConfig, ListenerDefaults, external, key_path};
+use super::tables::external;
+use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path, named_policy};
 
 /// A raw configuration that has not been validated yet.
 ///
@@ -206,7 +207,9 @@ impl Document {
         let mut problems = ConfigErrors::default();
         let mut tree = Map::new();
         for file in &self.files {
-            merge(&mut tree, &file.tree);
+            let mut values = file.tree.clone();
+            named_policy::expand(&mut values);
+            merge(&mut tree, &values);
         }
         if environment::profiles(&self.environment).is_some() && self.path.is_none() {
             problems.push(ConfigError::ProfileWithoutFile);
@@ -303,5 +306,6 @@ fn put_all(tree: &mut Map<String, Value>, overrides: &[(Vec<String>, &Value)]) {
     for (path, value) in overrides {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         key_path::put(tree, &path, (*value).clone());
+        named_policy::expand(tree);
     }
 }

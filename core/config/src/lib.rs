@@ -21,8 +21,8 @@ mod destinations;
 mod diagnostics;
 mod document;
 mod effective;
-mod external;
 mod key_path;
+mod named_policy;
 mod preset;
 mod source;
 mod tables;
@@ -48,12 +48,12 @@ pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
 pub use diagnostics::{ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name};
 pub use document::Document;
 pub use effective::EffectiveConfig;
-pub use external::ExternalTable;
 pub use preset::Preset;
 pub use schema::json_schema;
 pub use source::definition::ListenerDefaults;
 pub use source::environment::parse_list;
 pub use table::{ExplicitKeys, Named};
+pub use tables::external::ExternalTable;
 pub use tables::{
     ApplicationConfig, BatchSettings, BeanConfig, CircuitBreakerSettings, ClientTlsConfig, Configuration,
     ConnectionFactoryConfig, DataSourceConfig, ErrorMessages, IdempotentSettings, ListenerConfig,
@@ -61,6 +61,7 @@ pub use tables::{
     MessageConverterConfig, PrefetchConfig, QueueOrTopic, RateLimitSettings, ReplyConfig, TemplateConfig,
     UserKeys,
 };
+pub use unsupported::KeyAdvice;
 pub use value::{boolean, parse_duration};
 
 /// The name of the default template, which is created if the application defines none.

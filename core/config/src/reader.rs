@@ -15,7 +15,7 @@ use super::diagnostics::{
 use super::schema::{self, KeySchema, Kind, Shape};
 use super::source::file::ConfigFile;
 use super::{Preset, key_path, value};
-use crate::{external, unsupported};
+use crate::{named_policy, unsupported};
 
 /// Reads values from the merged configuration tree and collects the errors that it finds.
 pub(super) struct ConfigReader<'a> {
@@ -150,6 +150,7 @@ impl<'a> ConfigReader<'a> {
             found: describe(path, value),
             expected: match path {
                 ["destinations", _] => "a table, { queue = \"…\" } or { topic = \"…\" }".to_owned(),
+                [.., named_policy::KEY] => format!("a table, or \"{}\"", named_policy::PATIENT),
                 _ => "a table".to_owned(),
             },
         });
@@ -205,7 +206,7 @@ impl<'a> ConfigReader<'a> {
     }
 
     fn report_unknown(&self, path: &[&str], known: &[&str]) {
-        if let Some(reason) = external::missing_feature(path) {
+        if let Some(reason) = unsupported::missing_feature(path) {
             return self.report(ConfigError::Invalid { location: self.key_location(path), reason });
         }
         if let Some(advice) = unsupported::advice(path) {

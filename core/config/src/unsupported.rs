@@ -1,6 +1,21 @@
-//! Settings of Spring and ActiveMQ that Corriere does not need, and what to use instead.
+//! What to do about an unknown key: a setting of Spring or ActiveMQ that Corriere does not need, or a table that this build
+//! lacks.
 
-use crate::external;
+use corriere_core::cargo_feature;
+
+use crate::schema;
+
+/// Returns what to use instead of the unknown key at a path of an external table. Register it with `inventory::submit!`.
+#[derive(Debug)]
+pub struct KeyAdvice(pub fn(&[&str]) -> Option<&'static str>);
+
+inventory::collect!(KeyAdvice);
+
+/// Says which Cargo feature to enable, if `path` is a table of Corriere that the program was built without.
+pub(crate) fn missing_feature(path: &[&str]) -> Option<String> {
+    let is_missing = path == ["broker"] && schema::table("broker").is_none();
+    is_missing.then(|| format!("the embedded broker {}", cargo_feature::required("embedded")))
+}
 
 /// Returns the advice for the unknown key at `path`, if it is the name of such a setting.
 pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
@@ -18,7 +33,7 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
         ["templates", _, "qos_enabled" | "explicit_qos_enabled"] => {
             "remove it, because `delivery_mode`, `priority` and `time_to_live` always apply"
         }
-        _ => return external::tables().find_map(|table| (table.advice)(path)),
+        _ => return inventory::iter::<KeyAdvice>().find_map(|advice| advice.0(path)),
     })
 }
 

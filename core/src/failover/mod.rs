@@ -29,6 +29,7 @@ use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
     ProviderError, Receipt,
 };
+use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
 
 /// A provider that connects to one of several brokers and reconnects after a failure.
@@ -59,6 +60,10 @@ impl Provider for FailoverProvider {
 
     fn can_pipeline_outputs(&self) -> bool {
         self.providers().all(|provider| provider.can_pipeline_outputs())
+    }
+
+    fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
+        self.providers().try_for_each(|provider| provider.check_redelivery(policy))
     }
 
     fn fixed_prefetch(&self) -> Option<u32> {

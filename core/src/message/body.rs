@@ -82,7 +82,7 @@ impl Body {
 
 /// The body of an `ObjectMessage`: a serialised object stored as opaque bytes.
 ///
-/// [`Message::object`](super::Message::object) records the format in the `content_type` property and the
+/// [`Message::from_object`](super::Message::from_object) records the format in the `content_type` property and the
 /// object's type in the `_type` property. An `ObjectMessage` from a Java client has neither property, and its
 /// bytes are passed through unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

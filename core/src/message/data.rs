@@ -50,7 +50,7 @@ impl BytesBody {
 /// fn main() -> Result<(), corriere::core::MessageError> {
 ///     let mut writer = BytesWriter::new();
 ///     writer.write_i32(17).write_bool(true).write_utf("grüße")?;
-///     let message = Message::bytes(writer);
+///     let message = Message::from_bytes(writer);
 ///
 ///     let mut reader = message.as_bytes()?.reader();
 ///     assert_eq!(reader.read_i32()?, 17);

@@ -85,7 +85,7 @@ impl Headers {
     /// use corriere::core::Message;
     ///
     /// fn reply_to(request: &Message) -> Message {
-    ///     let mut reply = Message::text("pong");
+    ///     let mut reply = Message::from_text("pong");
     ///     reply.headers_mut().correlation_id = request.headers().jms_message_id().map(Into::into);
     ///     reply
     /// }

@@ -36,6 +36,9 @@ pub(crate) const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 /// Name of the string property that assigns a message to a message group. A queue delivers all messages of a
 /// group to the same consumer, in order.
 pub const GROUP_ID: &str = "JMSXGroupID";
+/// Name of the property that holds the bytes of a Kafka record's key that is not UTF-8, and so cannot be a [`GROUP_ID`].
+#[doc(hidden)]
+pub const BINARY_KEY: &str = "JMS_CorriereBinaryKey";
 /// Name of the `int` property that holds a message's sequence number within its group. A negative value
 /// closes the group.
 pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
@@ -82,7 +85,7 @@ pub const BRIDGE_MARKER: &str = "~bridge~";
 /// use corriere::core::Message;
 ///
 /// fn main() -> Result<(), corriere::core::MessageError> {
-///     let mut message = Message::text("one espresso");
+///     let mut message = Message::from_text("one espresso");
 ///     message.set_property("table", 7)?;
 ///
 ///     let received = message.received(1);
@@ -119,32 +122,32 @@ impl Message {
 
     /// Creates a text message.
     #[must_use]
-    pub fn text(text: impl Into<String>) -> Self {
+    pub fn from_text(text: impl Into<String>) -> Self {
         Self::new(Body::text(text))
     }
 
     /// Creates a bytes message.
     #[must_use]
-    pub fn bytes(bytes: impl Into<Bytes>) -> Self {
+    pub fn from_bytes(bytes: impl Into<Bytes>) -> Self {
         Self::new(Body::bytes(bytes))
     }
 
     /// Creates a map message.
     #[must_use]
-    pub fn map(body: MapBody) -> Self {
+    pub fn from_map(body: MapBody) -> Self {
         Self::new(Body::Map(body))
     }
 
     /// Creates a stream message.
     #[must_use]
-    pub fn stream(body: StreamBody) -> Self {
+    pub fn from_stream(body: StreamBody) -> Self {
         Self::new(Body::Stream(body))
     }
 
     /// Creates an object message from serialised bytes. The media type and the type name are stored in the
     /// `content_type` and `_type` properties.
     #[must_use]
-    pub fn object(bytes: impl Into<Bytes>, content_type: &str, type_name: &str) -> Self {
+    pub fn from_object(bytes: impl Into<Bytes>, content_type: &str, type_name: &str) -> Self {
         let mut message = Self::new(Body::Object(ObjectBody::new(bytes)));
         message.properties.set_unchecked(Properties::CONTENT_TYPE, content_type.into());
         message.properties.set_unchecked(Properties::TYPE_NAME, type_name.into());
@@ -266,6 +269,12 @@ impl Message {
             return Err(MessageError::NotWriteable { part: "body" });
         }
         Ok(&mut self.body)
+    }
+
+    /// Returns the text, or `None` if the message has none. [`Message::as_text`] tells null from another body type.
+    #[must_use]
+    pub fn text(&self) -> Option<&str> {
+        if let Body::Text(text) = &self.body { text.as_deref() } else { None }
     }
 
     /// Returns the text of a text message, or `None` if the text is null.

@@ -10,11 +10,11 @@ fn one_of_each_kind() -> [Message; 6] {
     stream.push(1);
     [
         Message::new(Body::Empty),
-        Message::text("text"),
-        Message::bytes(&b"bytes"[..]),
-        Message::map(map),
-        Message::stream(stream),
-        Message::object(&b"{}"[..], "application/json", "Order"),
+        Message::from_text("text"),
+        Message::from_bytes(&b"bytes"[..]),
+        Message::from_map(map),
+        Message::from_stream(stream),
+        Message::from_object(&b"{}"[..], "application/json", "Order"),
     ]
 }
 
@@ -39,7 +39,7 @@ fn body_accessor_fails_if_the_message_has_a_different_body_type() {
         assert_eq!(results, expected, "{}", message.body().kind());
     }
     assert_eq!(
-        Message::text("text").as_bytes().unwrap_err().to_string(),
+        Message::from_text("text").as_bytes().unwrap_err().to_string(),
         "the body is of type text and cannot be read as bytes"
     );
     let no_body = Message::new(Body::Empty);
@@ -52,15 +52,15 @@ fn body_accessor_fails_if_the_message_has_a_different_body_type() {
 #[test]
 fn null_and_empty_bodies_differ() {
     assert_eq!(Message::new(Body::Text(None)).as_text(), Ok(None));
-    assert_eq!(Message::text("").as_text(), Ok(Some("")));
-    assert_ne!(Message::new(Body::Text(None)), Message::text(""));
-    assert!(Message::bytes(Bytes::new()).as_bytes().unwrap().is_empty());
-    assert!(Message::map(MapBody::new()).as_map().unwrap().is_empty());
+    assert_eq!(Message::from_text("").as_text(), Ok(Some("")));
+    assert_ne!(Message::new(Body::Text(None)), Message::from_text(""));
+    assert!(Message::from_bytes(Bytes::new()).as_bytes().unwrap().is_empty());
+    assert!(Message::from_map(MapBody::new()).as_map().unwrap().is_empty());
 }
 
 #[test]
 fn received_body_and_properties_are_read_only_until_cleared() {
-    let mut message = Message::text("one");
+    let mut message = Message::from_text("one");
     message.set_property("a", 1).unwrap();
     let mut received = message.received(1);
     assert_eq!(received.body_mut().unwrap_err(), MessageError::NotWriteable { part: "body" });
@@ -93,7 +93,7 @@ fn clear_body_preserves_type_and_properties() {
 
 #[test]
 fn missing_property_reads_as_none() {
-    let message = Message::text("");
+    let message = Message::from_text("");
     assert_eq!(message.property::<bool>("missing"), Ok(None));
     assert_eq!(message.property::<i32>("missing"), Ok(None));
     assert_eq!(message.property::<f64>("missing"), Ok(None));
@@ -103,7 +103,7 @@ fn missing_property_reads_as_none() {
 
 #[test]
 fn failed_set_property_leaves_the_message_unchanged() {
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     message.set_property("a", 1).unwrap();
     assert!(message.set_property("sentry-trace", "x").is_err());
     assert!(message.set_property("a", vec![1]).is_err());
@@ -112,7 +112,7 @@ fn failed_set_property_leaves_the_message_unchanged() {
 
 #[test]
 fn properties_are_sorted_by_name() {
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     message
         .set_property("b", 1)
         .unwrap()
@@ -125,7 +125,7 @@ fn properties_are_sorted_by_name() {
 
 #[test]
 fn delivery_count_property_is_read_only() {
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     assert_eq!(message.property::<i32>("JMSXDeliveryCount"), Ok(None), "it was never delivered");
     assert!(message.set_property("JMSXDeliveryCount", 1).is_err());
     let received = message.received(3);
@@ -136,7 +136,7 @@ fn delivery_count_property_is_read_only() {
 
 #[test]
 fn setting_a_property_on_a_cloned_message_does_not_affect_the_original() {
-    let received = Message::text("poison").received(7);
+    let received = Message::from_text("poison").received(7);
     let mut dead_letter = received.clone();
     dead_letter.properties_mut_unchecked().set_unchecked("JMSXDeliveryCount", Value::Int(7));
     dead_letter.properties_mut_unchecked().set_unchecked("dlqDeliveryFailureCause", "no stock".into());
@@ -166,7 +166,7 @@ fn clone_is_independent_of_original() {
 
 #[test]
 fn equality_ignores_read_only_state() {
-    let mut sent = Message::text("x");
+    let mut sent = Message::from_text("x");
     sent.headers_mut().delivery_count = 1;
     assert_eq!(sent.clone().received(1), sent);
     assert_ne!(sent.clone().received(2), sent);
@@ -174,22 +174,22 @@ fn equality_ignores_read_only_state() {
 
 #[test]
 fn size_includes_body_headers_and_properties() {
-    let empty = Message::text("").size();
-    assert_eq!(Message::text("x".repeat(1_000)).size(), empty + 1_000);
-    assert_eq!(Message::bytes(vec![0; 1_000]).size(), empty + 1_000);
-    let mut message = Message::text("");
+    let empty = Message::from_text("").size();
+    assert_eq!(Message::from_text("x".repeat(1_000)).size(), empty + 1_000);
+    assert_eq!(Message::from_bytes(vec![0; 1_000]).size(), empty + 1_000);
+    let mut message = Message::from_text("");
     message.headers_mut().correlation_id = Some("x".repeat(100).into());
     assert_eq!(message.size(), empty + 100);
     message.set_property("a", "x".repeat(1_000)).unwrap();
     assert!(message.size() > empty + 1_100);
     let mut stream = StreamBody::new();
     stream.push("x".repeat(1_000)).push(1);
-    assert!(Message::stream(stream).size() > empty + 1_000);
+    assert!(Message::from_stream(stream).size() > empty + 1_000);
 }
 
 #[test]
 fn object_constructor_sets_the_content_type_and_type_name_properties() {
-    let message = Message::object(&b"{}"[..], "application/json", "Order");
+    let message = Message::from_object(&b"{}"[..], "application/json", "Order");
     assert_eq!(message.property::<String>(Properties::CONTENT_TYPE), Ok(Some("application/json".to_owned())));
     assert_eq!(message.properties().get(Properties::TYPE_NAME).and_then(Value::as_str), Some("Order"));
     assert_eq!(message.as_object().unwrap().as_bytes(), "{}");
@@ -197,7 +197,7 @@ fn object_constructor_sets_the_content_type_and_type_name_properties() {
 
 #[test]
 fn sending_a_received_message_gives_it_a_new_identity() {
-    let mut message = Message::text("order");
+    let mut message = Message::from_text("order");
     message.headers_mut().preserved_id = Some("ID:AMQP_ULONG:1".into());
     message.set_amqp_sections(Some("sections".into()));
     assert_eq!(message.headers().jms_message_id().as_deref(), Some("ID:AMQP_ULONG:1"));
@@ -218,7 +218,7 @@ fn sending_a_received_message_gives_it_a_new_identity() {
 #[test]
 fn original_id_differs_between_users_who_choose_the_same_message_id() {
     let ids = ["alice", "eve"].map(|user| {
-        let mut message = Message::text("order");
+        let mut message = Message::from_text("order");
         message.headers_mut().message_id = "ID:shop:1".parse().ok();
         message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
         message.original_id().unwrap()
@@ -233,7 +233,7 @@ fn resend_has_the_original_id_of_the_same_users_first_send() {
         let resend = first.for_resend(salt);
         assert_ne!(resend, first);
         assert!(resend.producer.starts_with("ID:shop-1:"), "{resend}");
-        let mut message = Message::text("order");
+        let mut message = Message::from_text("order");
         message.headers_mut().message_id = Some(resend);
         message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
         assert_eq!(message.original_id(), Some(format!("{user}/{first}")));

@@ -1,5 +1,6 @@
 //! The typed values of properties, map entries and stream items.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -110,6 +111,25 @@ impl PartialEq for Value {
 
 impl Eq for Value {}
 
+impl fmt::Display for Value {
+    /// Writes the value without its type: a string without quotes, bytes in hexadecimal, and null as `null`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => f.pad("null"),
+            Self::Boolean(value) => value.fmt(f),
+            Self::Byte(value) => value.fmt(f),
+            Self::Short(value) => value.fmt(f),
+            Self::Char(unit) => char::from_u32((*unit).into()).unwrap_or(char::REPLACEMENT_CHARACTER).fmt(f),
+            Self::Int(value) => value.fmt(f),
+            Self::Long(value) => value.fmt(f),
+            Self::Float(value) => value.fmt(f),
+            Self::Double(value) => value.fmt(f),
+            Self::String(text) => f.pad(text),
+            Self::Bytes(bytes) => bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}")),
+        }
+    }
+}
+
 macro_rules! value_from {
     ($($type:ty => $kind:ident,)*) => {$(
         impl From<$type> for Value {
@@ -134,6 +154,12 @@ value_from! {
     Bytes => Bytes,
     Vec<u8> => Bytes,
     &'static [u8] => Bytes,
+}
+
+impl From<&String> for Value {
+    fn from(text: &String) -> Self {
+        text.as_str().into()
+    }
 }
 
 impl From<char> for Value {

@@ -142,8 +142,8 @@ pub enum CauseKind {
     /// The application wants the message later. The failure does not count towards the redelivery limit, and the
     /// delay outlasts the consumer.
     Postponed,
-    /// The application may have processed the message, but an earlier message must be redelivered first, or a full
-    /// destination has prevented the commit.
+    /// The application may have processed the message, but an earlier message must be redelivered first, a full
+    /// destination has prevented the commit, or a graceful stop has interrupted the handler.
     ///
     /// The message is flagged as redelivered. The failure does not count towards the redelivery limit. A delay ends
     /// with the consumer, as for [`Self::Resource`].

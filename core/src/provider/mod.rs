@@ -52,6 +52,7 @@ pub use scheme::{ProviderScheme, missing_feature, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::destination::Destination;
+use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
 use crate::time::Clock;
 
@@ -87,6 +88,14 @@ pub trait Provider: Debug + Send + Sync {
     /// provider repeats unconfirmed sends, and the broker could store the later one first.
     fn can_pipeline_outputs(&self) -> bool {
         true
+    }
+
+    /// Checks a listener's redelivery policy at startup.
+    ///
+    /// # Errors
+    /// Returns the reason and the remedy if the broker cannot wait as long as the policy asks.
+    fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
+        Ok(())
     }
 
     /// Returns the prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.

@@ -57,7 +57,7 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 /// fn main() {
 ///     // Deliver after ten minutes, and then three more times at intervals of an hour.
 ///     let schedule = Schedule::after(Duration::from_mins(10)).repeat(3, Duration::from_hours(1));
-///     let mut message = Message::text("your cart is waiting");
+///     let mut message = Message::from_text("your cart is waiting");
 ///     schedule.apply_to(&mut message);
 ///     assert_eq!(Schedule::of(&message), Ok(Some(schedule)));
 /// }

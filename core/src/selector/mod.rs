@@ -28,7 +28,7 @@ use crate::message::DELIVERY_COUNT;
 ///
 /// fn main() -> Result<(), Box<dyn std::error::Error>> {
 ///     let selector = Selector::parse("region IN ('eu', 'uk') AND total > 100")?;
-///     let mut order = Message::text("order 17");
+///     let mut order = Message::from_text("order 17");
 ///     order.set_property("region", "eu")?;
 ///     assert!(!selector.matches(&order));
 ///     order.set_property("total", 249.5)?;

@@ -8,7 +8,7 @@ use super::*;
 use crate::{Timestamp, Value};
 
 fn message() -> Message {
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     for (name, value) in [
         ("t", Value::Boolean(true)),
         ("f", Value::Boolean(false)),
@@ -46,7 +46,7 @@ fn check(expected: Option<bool>, rows: &[&str]) {
 }
 
 fn matches_property(source: &str, name: &str, value: &str) -> bool {
-    Selector::parse(source).unwrap().matches(Message::text("").set_property(name, value).unwrap())
+    Selector::parse(source).unwrap().matches(Message::from_text("").set_property(name, value).unwrap())
 }
 
 #[test]

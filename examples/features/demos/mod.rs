@@ -38,7 +38,7 @@ pub(crate) async fn run(feature: &str, factory: ConnectionFactory) -> Result<Str
 
 async fn send(session: &Session, destination: &Destination, texts: &[&str]) -> Result<()> {
     for text in texts {
-        session.send(destination, &Message::text(*text), &SendOptions::default()).await?;
+        session.send(destination, &Message::from_text(*text), &SendOptions::default()).await?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use super::receive;
 pub(super) async fn run(session: &Session) -> Result<String> {
     let queue = Destination::queue("features.selector")?;
     for recipient in ["you", "me"] {
-        let mut message = Message::text(format!("for {recipient}"));
+        let mut message = Message::from_text(format!("for {recipient}"));
         message.set_property("recipient", recipient)?;
         session.send(&queue, &message, &SendOptions::default()).await?;
     }

@@ -8,7 +8,7 @@ use super::{receive, send};
 pub(super) async fn run(session: &Session) -> Result<String> {
     let (requests, replies) =
         (Destination::queue("features.requests")?, session.create_temporary_queue().await?);
-    let mut request = Message::text("ping");
+    let mut request = Message::from_text("ping");
     request.headers_mut().reply_to = Some(Destination::clone(&replies));
     session.send(&requests, &request, &SendOptions::default()).await?;
 

@@ -32,7 +32,7 @@ impl Middleware for ReportOutcome {
             Outcome::Failed(error) if error.disposition() == Disposition::DeadLetter => error.chain(),
             _ => return outcome,
         };
-        let mut report = Message::text(cause);
+        let mut report = Message::from_text(cause);
         report.headers_mut().correlation_id.clone_from(&invocation.message().headers().correlation_id);
         let template = invocation.bean::<JmsTemplate>();
         // Dead-lettering rolls back the listener's transaction, so the report must not be part of it.

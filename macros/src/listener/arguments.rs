@@ -25,6 +25,7 @@ pub(super) const KEYS: &[&str] = &[
     "concurrency",
     "prefetch",
     "send_to",
+    "inherit_group",
     "reply.delivery_mode",
     "reply.priority",
     "reply.time_to_live",
@@ -192,7 +193,8 @@ impl Listener {
         };
         let key = format!("{prefix}{}", path_to_string(meta.path()));
         let table = format!("{key}.");
-        if let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table)) {
+        let is_named_policy = key == "redelivery" && matches!(meta, Meta::NameValue(_));
+        if !is_named_policy && let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table)) {
             if matches!(meta, Meta::Path(_)) && FEATURES.contains(&key.as_str()) {
                 return self.add(&table, &parse_quote_spanned!(meta.span()=> enabled = true));
             }
@@ -202,7 +204,7 @@ impl Listener {
             };
             return self.add_all(&table, &NestedMeta::parse_meta_list(list.tokens.clone())?);
         }
-        if !KEYS.contains(&key.as_str()) {
+        if !is_named_policy && !KEYS.contains(&key.as_str()) {
             return Err(unknown_key(&key).with_span(meta.path()));
         }
         if self.get(&key).is_some() || (key == "id" && self.id.is_some()) {
@@ -301,6 +303,9 @@ fn check_text(key: &str, text: &str) -> Result<()> {
     let reason = match key {
         "id" if has_placeholder => {
             "`id` cannot contain a placeholder; use a fixed name, or create the listener with `ListenerDef::new`"
+        }
+        "redelivery" if text != "patient" => {
+            "unknown redelivery policy; expected `redelivery = \"patient\"` or `redelivery(maximum_redeliveries = …)`"
         }
         _ if has_placeholder => return Ok(()),
         "ack" => return AckMode::from_string(text).map(drop),

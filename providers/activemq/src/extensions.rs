@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{AckKind, Cause, CauseKind};
+use corriere_core::redelivery::RetryScope;
 use corriere_core::{Destination, RedeliveryOverrides};
 use thiserror::Error;
 
@@ -182,10 +183,11 @@ pub fn truncate(text: &str) -> &str {
 /// The settings are encoded as a query string, such as `extension=5&maximumRedeliveries=-1`, and sent in a
 /// `JournalTrace`. The keys are `extension`, `shared`, `nonDurable`, `defaultPrefetch`,
 /// `maximumRedeliveries`, `initialRedeliveryDelay`, `redeliveryDelay`, `maximumRedeliveryDelay`,
-/// `backOffMultiplier`, `collisionAvoidancePercent` and `nonBlockingRedelivery`.
+/// `backOffMultiplier`, `collisionAvoidancePercent`, `nonBlockingRedelivery` and `retryScope`.
 ///
 /// - Delays are in milliseconds.
 /// - The value -1 disables `maximumRedeliveries`, `maximumRedeliveryDelay` or `backOffMultiplier`.
+/// - Only a listener sends `retryScope`, which is `group` or `groupOrConsumer`.
 /// - If `extension` is omitted, the prefetch extension is unlimited.
 /// - If a redelivery key is omitted, the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -227,6 +229,9 @@ const MAXIMUM_DELAY: &str = "maximumRedeliveryDelay";
 const BACK_OFF: &str = "backOffMultiplier";
 const JITTER: &str = "collisionAvoidancePercent";
 const NON_BLOCKING: &str = "nonBlockingRedelivery";
+const RETRY_SCOPE: &str = "retryScope";
+const RETRY_SCOPES: [(RetryScope, &str); 2] =
+    [(RetryScope::Group, "group"), (RetryScope::GroupOrConsumer, "groupOrConsumer")];
 
 /// The option value that disables a redelivery limit or the backoff multiplier.
 const NONE: &str = "-1";
@@ -257,6 +262,7 @@ impl ConsumerExtensions {
             ),
             (JITTER, overrides.jitter_percent.map(|percent| percent.to_string())),
             (NON_BLOCKING, overrides.non_blocking.map(|enabled| enabled.to_string())),
+            (RETRY_SCOPE, RETRY_SCOPES.iter().find(|it| it.0 == overrides.scope).map(|it| it.1.to_owned())),
         ];
         let extensions =
             extensions.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
@@ -313,11 +319,15 @@ impl ConsumerExtensions {
                 overrides.jitter_percent = Some(percent.ok_or("a percentage from 0 to 100")?);
             }
             NON_BLOCKING => overrides.non_blocking = Some(parse_bool(value)?),
+            RETRY_SCOPE => {
+                let scope = RETRY_SCOPES.iter().find(|(_, name)| *name == value);
+                overrides.scope = scope.ok_or("group or groupOrConsumer")?.0;
+            }
             _ => {
                 return Err(
                     "extension, defaultPrefetch, maximumRedeliveries, initialRedeliveryDelay, redeliveryDelay, \
                      maximumRedeliveryDelay, backOffMultiplier, collisionAvoidancePercent, nonBlockingRedelivery, \
-                     shared or nonDurable",
+                     retryScope, shared or nonDurable",
                 );
             }
         }

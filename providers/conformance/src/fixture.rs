@@ -111,7 +111,7 @@ impl Fixture {
 
 pub(crate) async fn send(session: &Session, destination: &Destination, texts: &[&str]) -> Outcome {
     for text in texts {
-        send_message(session, destination, &Message::text(*text)).await?;
+        send_message(session, destination, &Message::from_text(*text)).await?;
     }
     Ok(())
 }
@@ -128,7 +128,7 @@ pub(crate) async fn send_with(
     text: &str,
     (name, value): (&str, &str),
 ) -> Outcome {
-    let mut message = Message::text(text);
+    let mut message = Message::from_text(text);
     message.set_property(name, value)?;
     send_message(session, destination, &message).await
 }

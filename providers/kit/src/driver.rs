@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{Capability, ProviderError, SubscriptionKind};
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
 use crate::context::Context;
@@ -42,6 +42,14 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`] if the broker cannot represent the name.
     fn check_destination(&self, _destination: &Destination) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Checks a listener's redelivery policy at startup. A failed message stays unacknowledged during its delays.
+    ///
+    /// # Errors
+    /// Returns the reason and the remedy if the broker would take the message back before then.
+    fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
         Ok(())
     }
 

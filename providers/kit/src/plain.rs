@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn names_and_values_that_a_header_cannot_hold_are_escaped() {
-        let mut message = Message::text("m");
+        let mut message = Message::from_text("m");
         message.headers_mut().destination = Some(queue());
         message.headers_mut().correlation_id = Some("a\r\nb: c".into());
         for (name, value) in [

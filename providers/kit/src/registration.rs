@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
-use corriere_core::{Destination, Selector};
+use corriere_core::{Destination, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;
 
 use crate::checks;
@@ -68,6 +68,10 @@ impl<D: Driver> Provider for KitProvider<D> {
 
     fn can_pipeline_outputs(&self) -> bool {
         D::CAN_PIPELINE_OUTPUTS
+    }
+
+    fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
+        self.0.check_redelivery(policy)
     }
 
     fn fixed_prefetch(&self) -> Option<u32> {

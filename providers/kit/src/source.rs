@@ -12,7 +12,7 @@ use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Confirmer, Event, ProviderError, Receipt, Subscribe,
     SubscriptionKind,
 };
-use corriere_core::{Destination, DiscardReason, SubscriptionId};
+use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
@@ -358,12 +358,16 @@ impl<L: Link> Task<L> {
         let SourceConfig { link, publisher, subscription, .. } = &self.config;
         let message = &entry.incoming.message;
         if !message.headers().is_persistent() || subscription.destination.is_temporary() {
-            DiscardReason::Undeliverable.count(1);
-            tracing::warn!(
-                destination = %subscription.destination,
-                cause = &*cause.text,
-                "discarding a failed message that is non-persistent or belongs to a temporary destination"
-            );
+            if message.headers().is_expired(Clock::system().now()) {
+                DiscardReason::Expired.record(&subscription.destination, 1);
+            } else {
+                DiscardReason::Undeliverable.count(1);
+                tracing::warn!(
+                    destination = %subscription.destination,
+                    cause = &*cause.text,
+                    "discarding a failed message that is non-persistent or belongs to a temporary destination"
+                );
+            }
             self.dead_letters.spawn(ready(DeadLetterOutcome::Done(arrival)));
             return;
         }

@@ -21,11 +21,16 @@ pub(crate) const TLS_SCHEME: &str = "rabbitmq+ssl";
 /// The time limit for the TCP, TLS and AMQP handshakes together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// RabbitMQ's default `consumer_timeout`.
+const DEFAULT_CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
 /// The address of a virtual host on a RabbitMQ node.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     url: String,
     uri: AMQPUri,
+    /// The server's `consumer_timeout`, which a client cannot query.
+    pub(crate) consumer_timeout: Duration,
 }
 
 impl Endpoint {
@@ -34,11 +39,18 @@ impl Endpoint {
         let address = address.trim_start_matches("//");
         let (address, options) = split_options(address);
         let url = format!("{scheme}://{address}");
-        if !options.is_empty() {
-            return Err(ProviderError::Address { url, expected: "a URL without rabbitmq.* options" });
+        let mut consumer_timeout = DEFAULT_CONSUMER_TIMEOUT;
+        for (name, value) in options {
+            let ("rabbitmq.consumerTimeout", Ok(millis @ 1..)) = (name.as_str(), value.parse::<u64>()) else {
+                return Err(ProviderError::Address {
+                    url: redact_user_info(&url).unwrap_or(url),
+                    expected: "no rabbitmq.* option other than rabbitmq.consumerTimeout=MILLISECONDS",
+                });
+            };
+            consumer_timeout = Duration::from_millis(millis);
         }
         match parse_uri(scheme, address) {
-            Some(uri) => Ok(Self { url, uri }),
+            Some(uri) => Ok(Self { url, uri, consumer_timeout }),
             None => Err(ProviderError::Address {
                 url: redact_user_info(&url).unwrap_or(url),
                 expected: "rabbitmq[+ssl]://HOST[:PORT][/VHOST]",

@@ -18,10 +18,11 @@ mod receiver;
 mod topology;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::Destination;
 use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, RedeliveryPolicy};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::connector::Connector;
@@ -52,7 +53,32 @@ impl Driver for Endpoint {
         names::check(destination)
     }
 
+    fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
+        let (wait, timeout) = (longest_wait(policy), self.consumer_timeout);
+        if wait < timeout {
+            return Ok(());
+        }
+        Err(format!(
+            "`redelivery` makes a message wait beyond RabbitMQ's `consumer_timeout` of {timeout:?}; lower \
+             `maximum_redeliveries` or `maximum_delay`, or raise the server's timeout and set it in the URL, as \
+             `rabbitmq.consumerTimeout=MILLISECONDS`"
+        ))
+    }
+
     async fn connect(&self, context: Arc<Context>) -> Result<RabbitLink, ProviderError> {
         RabbitLink::open(Arc::new(Connector { endpoint: self.clone(), context })).await
+    }
+}
+
+/// Returns the sum of a message's delays, during which it stays unacknowledged. Endless retries exceed any timeout,
+/// which then only requeues the message, so their longest delay counts instead.
+fn longest_wait(policy: &RedeliveryPolicy) -> Duration {
+    /// Bounds the work for a limit that stands for "endless".
+    const MAX_SUMMED_DELAYS: u32 = 100_000;
+    match policy.maximum_redeliveries {
+        Some(count @ ..=MAX_SUMMED_DELAYS) => (1..=count)
+            .map(|failures| policy.delay_after(failures))
+            .fold(Duration::ZERO, Duration::saturating_add),
+        _ => policy.delay_after(1).max(policy.delay_after(u32::MAX)),
     }
 }

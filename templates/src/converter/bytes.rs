@@ -13,7 +13,7 @@ pub struct BytesConverter;
 impl MessageConverter for BytesConverter {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         match to_value(value) {
-            Ok(Value::Bytes(bytes)) => Ok(Message::bytes(bytes)),
+            Ok(Value::Bytes(bytes)) => Ok(Message::from_bytes(bytes)),
             Ok(other) => Err(unsupported_value(&format!("a {}", other.type_name()))),
             Err(found) => Err(unsupported_value(&found.to_string())),
         }

@@ -88,7 +88,7 @@ pub type Visit<'a> =
 ///
 /// impl MessageConverter for PrettyJson {
 ///     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-///         serde_json::to_string_pretty(value).map(Message::text).map_err(ConversionError::write)
+///         serde_json::to_string_pretty(value).map(Message::from_text).map_err(ConversionError::write)
 ///     }
 ///
 ///     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {

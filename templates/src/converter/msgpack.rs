@@ -19,7 +19,8 @@ pub struct MessagePackConverter;
 
 impl MessageConverter for MessagePackConverter {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let mut message = Message::bytes(rmp_serde::to_vec_named(value).map_err(ConversionError::write)?);
+        let mut message =
+            Message::from_bytes(rmp_serde::to_vec_named(value).map_err(ConversionError::write)?);
         message.set_property(Properties::CONTENT_TYPE, "application/vnd.msgpack")?;
         Ok(message)
     }

@@ -56,7 +56,7 @@ impl SoapConverter {
 impl MessageConverter for SoapConverter {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let payload = quick_xml::se::to_string(value).map_err(ConversionError::write)?;
-        let mut message = Message::bytes(self.0.envelope("", &payload));
+        let mut message = Message::from_bytes(self.0.envelope("", &payload));
         set_binding(&mut message, self.0);
         Ok(message)
     }
@@ -151,8 +151,8 @@ fn set_binding(message: &mut Message, version: Version) {
 /// Creates a message with `envelope` that has the message type and the URI of `request`, as the binding requires.
 fn reply_to(request: &Message, version: Version, envelope: String) -> Message {
     let mut reply = match request.body() {
-        Body::Text(_) => Message::text(envelope),
-        _ => Message::bytes(envelope),
+        Body::Text(_) => Message::from_text(envelope),
+        _ => Message::from_bytes(envelope),
     };
     set_binding(&mut reply, version);
     if let Some(uri) = request.properties().get(REQUEST_URI) {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     fn request(headers: &str, body: &str) -> Message {
-        Message::text(Version::V12.envelope(headers, body))
+        Message::from_text(Version::V12.envelope(headers, body))
     }
 
     #[test]
@@ -222,8 +222,8 @@ mod tests {
             ),
             (request("<h soap:mustUnderstand='true'/>", quote), false, "`soap:MustUnderstand`: header `h`"),
             (request("", &quote.repeat(2)), false, "`soap:Sender`: the body has several"),
-            (Message::text(quote), false, "`soap:VersionMismatch`"),
-            (Message::text("<!DOCTYPE a><a/>"), false, "`soap:Client`: invalid XML: a DTD"),
+            (Message::from_text(quote), false, "`soap:VersionMismatch`"),
+            (Message::from_text("<!DOCTYPE a><a/>"), false, "`soap:Client`: invalid XML: a DTD"),
             (future, false, "`soap:Client`: `SOAPJMS_bindingVersion`"),
         ] {
             assert_eq!(CONVERTER.decode::<Quote>(&request).is_ok(), is_readable, "{expected}");

@@ -80,14 +80,14 @@ fn json_round_trips_through_text_messages_and_bytes_messages() {
     assert_eq!(text_property(&message, Properties::TYPE_NAME), None);
     assert_eq!(json.decode::<Order>(&message).unwrap(), order);
 
-    let bytes = Message::bytes(message.as_text().unwrap().unwrap().to_owned());
+    let bytes = Message::from_bytes(message.as_text().unwrap().unwrap().to_owned());
     assert_eq!(json.decode::<Order>(&bytes).unwrap(), order);
 }
 
 #[test]
 fn json_converter_reads_a_string_from_undeclared_bytes_with_or_without_quotes() {
     for body in ["hello", r#""hello""#] {
-        assert_eq!(converter("json").decode::<String>(&Message::bytes(body)).unwrap(), "hello");
+        assert_eq!(converter("json").decode::<String>(&Message::from_bytes(body)).unwrap(), "hello");
     }
 }
 
@@ -100,7 +100,7 @@ fn json_converter_gives_same_result_with_and_without_type_erasure() {
     let erased: &dyn MessageConverter = &json;
     assert_eq!(erased.decode_erased::<Order>(&message).unwrap(), order);
 
-    let invalid = received(Message::text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
+    let invalid = received(Message::from_text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
     let direct = erased.decode::<Order>(&invalid).unwrap_err();
     let indirect =
         erased.decode_erased::<Order>(&invalid).unwrap_err().with_target_type(type_name::<Order>());
@@ -109,7 +109,7 @@ fn json_converter_gives_same_result_with_and_without_type_erasure() {
 
 #[test]
 fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
-    let invalid = received(Message::text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
+    let invalid = received(Message::from_text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
     let error = converter("json").decode::<Order>(&invalid).unwrap_err().to_string();
     for part in
         ["ID:1:1:1:9", "queue://orders", "a text body", "tests::Order", "lines[0].price", "\"dear\"", "f64"]
@@ -121,24 +121,24 @@ fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
 #[test]
 fn json_converter_rejects_data_after_the_json_value() {
     let json = converter("json");
-    assert!(json.decode::<u8>(&Message::text("1 2")).is_err());
-    assert!(json.decode::<Option<u8>>(&Message::text("1 2")).is_err());
-    assert_eq!(json.decode::<u8>(&Message::text(" 1 \n")).unwrap(), 1);
+    assert!(json.decode::<u8>(&Message::from_text("1 2")).is_err());
+    assert!(json.decode::<Option<u8>>(&Message::from_text("1 2")).is_err());
+    assert_eq!(json.decode::<u8>(&Message::from_text(" 1 \n")).unwrap(), 1);
 }
 
 #[test]
 fn text_without_json_content_type_is_read_verbatim() {
     let json = converter("json");
-    assert_eq!(json.decode::<String>(&Message::text("grüße")).unwrap(), "grüße");
-    assert_eq!(json.decode::<Option<String>>(&Message::text("7")).unwrap().as_deref(), Some("7"));
-    assert_eq!(json.decode::<u8>(&Message::text("7")).unwrap(), 7);
-    assert_eq!(json.decode::<Option<Order>>(&Message::text("null")).unwrap(), None);
+    assert_eq!(json.decode::<String>(&Message::from_text("grüße")).unwrap(), "grüße");
+    assert_eq!(json.decode::<Option<String>>(&Message::from_text("7")).unwrap().as_deref(), Some("7"));
+    assert_eq!(json.decode::<u8>(&Message::from_text("7")).unwrap(), 7);
+    assert_eq!(json.decode::<Option<Order>>(&Message::from_text("null")).unwrap(), None);
 
     let declared = json.encode("grüße").unwrap();
     assert_eq!(declared.as_text().unwrap(), Some("\"grüße\""));
     assert_eq!(json.decode::<String>(&declared).unwrap(), "grüße");
 
-    let mut parameters = Message::text("\"a\"");
+    let mut parameters = Message::from_text("\"a\"");
     parameters.set_property(Properties::CONTENT_TYPE, "Application/JSON; charset=utf-8").unwrap();
     assert_eq!(json.decode::<String>(&parameters).unwrap(), "a");
 }
@@ -153,20 +153,23 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
             assert!(converter.decode::<String>(&absent).is_err(), "{name}");
             assert!(converter.decode::<u32>(&absent).is_err(), "{name}");
         }
-        assert_eq!(converter.decode::<String>(&Message::text("")).unwrap(), "", "{name}");
+        assert_eq!(converter.decode::<String>(&Message::from_text("")).unwrap(), "", "{name}");
         assert_eq!(
-            converter.decode::<Option<String>>(&Message::text("")).unwrap().as_deref(),
+            converter.decode::<Option<String>>(&Message::from_text("")).unwrap().as_deref(),
             Some(""),
             "{name}"
         );
-        assert!(converter.decode::<u32>(&Message::text("")).is_err(), "{name}");
+        assert!(converter.decode::<u32>(&Message::from_text("")).is_err(), "{name}");
     }
     for name in ["bytes", "map", "object"] {
         let absent = Message::new(Body::Empty);
         assert_eq!(converter(name).decode::<Option<Vec<u8>>>(&absent).unwrap(), None, "{name}");
         assert!(converter(name).decode::<Vec<u8>>(&absent).is_err(), "{name}");
     }
-    assert_eq!(converter("bytes").decode::<Vec<u8>>(&Message::bytes(Vec::new())).unwrap(), Vec::<u8>::new());
+    assert_eq!(
+        converter("bytes").decode::<Vec<u8>>(&Message::from_bytes(Vec::new())).unwrap(),
+        Vec::<u8>::new()
+    );
 }
 
 #[test]
@@ -177,7 +180,7 @@ fn registered_type_id_is_set_on_encode_and_checked_on_decode() {
     assert_eq!(text_property(&message, Properties::TYPE_NAME).as_deref(), Some("shop.order"));
     assert_eq!(json.decode::<Order>(&message).unwrap(), order);
 
-    let mut other = Message::text(r#"{"id": 1, "lines": []}"#);
+    let mut other = Message::from_text(r#"{"id": 1, "lines": []}"#);
     other.set_property(Properties::TYPE_NAME, "shop.invoice").unwrap();
     let error = json.decode::<Order>(&other).unwrap_err();
     assert!(matches!(&error, ConversionError::Type { found, .. } if found == "shop.invoice"), "{error}");
@@ -192,13 +195,13 @@ fn text_converter_accepts_only_scalars() {
     assert_eq!(text.encode(&'ß').unwrap().as_text().unwrap(), Some("ß"));
     assert_eq!(text.encode(&-7).unwrap().as_text().unwrap(), Some("-7"));
     assert_eq!(text.encode(&None::<String>).unwrap().as_text().unwrap(), None);
-    assert_eq!(text.decode::<i8>(&Message::text("-7")).unwrap(), -7);
-    assert_eq!(text.decode::<u64>(&Message::text("18446744073709551615")).unwrap(), u64::MAX);
-    assert_eq!(text.decode::<f64>(&Message::text("0.1")).unwrap(), 0.1);
-    assert_eq!(text.decode::<char>(&Message::text("ß")).unwrap(), 'ß');
-    assert_eq!(text.decode::<Carrier>(&Message::text("Post")).unwrap(), Carrier::Post);
-    assert!(text.decode::<i8>(&Message::text("300")).is_err());
-    assert!(text.decode::<bool>(&Message::text("yes")).is_err());
+    assert_eq!(text.decode::<i8>(&Message::from_text("-7")).unwrap(), -7);
+    assert_eq!(text.decode::<u64>(&Message::from_text("18446744073709551615")).unwrap(), u64::MAX);
+    assert_eq!(text.decode::<f64>(&Message::from_text("0.1")).unwrap(), 0.1);
+    assert_eq!(text.decode::<char>(&Message::from_text("ß")).unwrap(), 'ß');
+    assert_eq!(text.decode::<Carrier>(&Message::from_text("Post")).unwrap(), Carrier::Post);
+    assert!(text.decode::<i8>(&Message::from_text("300")).is_err());
+    assert!(text.decode::<bool>(&Message::from_text("yes")).is_err());
     let error = text.encode(&parcel()).unwrap_err().to_string();
     assert!(error.contains("tests::Parcel") && error.contains("a struct"), "{error}");
     assert!(text.encode(&[1_u8]).is_err());
@@ -210,12 +213,13 @@ fn bytes_messages_and_text_messages_are_not_interchangeable() {
     assert_eq!(bytes.decode::<Vec<u8>>(&bytes.encode(&vec![0_u8, 255]).unwrap()).unwrap(), [0, 255]);
     let body = ::bytes::Bytes::from_static(b"abc");
     assert_eq!(bytes.decode::<::bytes::Bytes>(&bytes.encode(&body).unwrap()).unwrap(), body);
-    assert_eq!(bytes.decode::<[u8; 2]>(&Message::bytes(vec![1, 2])).unwrap(), [1, 2]);
-    assert!(bytes.decode::<String>(&Message::bytes("abc")).is_err());
-    assert!(bytes.decode::<Vec<u8>>(&Message::text("abc")).is_err());
+    assert_eq!(bytes.decode::<[u8; 2]>(&Message::from_bytes(vec![1, 2])).unwrap(), [1, 2]);
+    assert!(bytes.decode::<String>(&Message::from_bytes("abc")).is_err());
+    assert!(bytes.decode::<Vec<u8>>(&Message::from_text("abc")).is_err());
     assert!(bytes.encode("abc").is_err());
     assert!(bytes.encode(&[1_i32]).unwrap_err().to_string().contains("other than u8"));
-    let error = converter("text").decode::<String>(&received(Message::bytes("abc"))).unwrap_err().to_string();
+    let error =
+        converter("text").decode::<String>(&received(Message::from_bytes("abc"))).unwrap_err().to_string();
     assert!(error.contains("a bytes body; expected a text body"), "{error}");
 }
 
@@ -303,11 +307,11 @@ fn allow_list_accepts_only_mapped_and_listed_type_ids() {
     for (id, is_allowed) in
         [("shop.order", true), ("acme.a.B", true), ("exact", true), ("exactly", false), ("acme", false)]
     {
-        let mut message = Message::text("1");
+        let mut message = Message::from_text("1");
         message.set_property(Properties::TYPE_NAME, id).unwrap();
         assert_eq!(composite.decode::<u8>(&message).is_ok(), is_allowed, "{id}");
     }
-    let error = composite.decode::<u8>(&Message::text("1")).unwrap_err().to_string();
+    let error = composite.decode::<u8>(&Message::from_text("1")).unwrap_err().to_string();
     assert!(error.contains("no type id in property `_type`"), "{error}");
 }
 
@@ -333,7 +337,7 @@ fn composite_converter_selects_the_format_by_content_type() {
     // The MessagePack encoding of 49 is also the JSON text `1`.
     assert_eq!(composite.decode::<u8>(&converter("msgpack").encode(&49).unwrap()).unwrap(), 49);
 
-    let mut invalid = Message::bytes("<Order><id>seven</id></Order>");
+    let mut invalid = Message::from_bytes("<Order><id>seven</id></Order>");
     invalid.set_property(Properties::CONTENT_TYPE, "application/soap+XML; charset=utf-8").unwrap();
     let error = composite.decode::<Order>(&invalid).unwrap_err().to_string();
     assert!(error.contains("at `id`"), "{error}");
@@ -351,10 +355,10 @@ fn xml_and_msgpack_converters_reject_malicious_input() {
         a: Vec<Tree>,
     }
     let (xml, msgpack) = (converter("xml"), converter("msgpack"));
-    assert!(msgpack.decode::<Chain>(&Message::bytes(b"\x81\xa1A".repeat(100_000))).is_err());
-    assert!(msgpack.decode::<String>(&Message::bytes(b"\xdb\xff\xff\xff\xff".to_vec())).is_err());
-    assert!(msgpack.decode::<u8>(&Message::bytes(vec![1, 2])).is_err());
-    assert!(xml.decode::<Tree>(&Message::text("<a>".repeat(100_000))).is_err());
+    assert!(msgpack.decode::<Chain>(&Message::from_bytes(b"\x81\xa1A".repeat(100_000))).is_err());
+    assert!(msgpack.decode::<String>(&Message::from_bytes(b"\xdb\xff\xff\xff\xff".to_vec())).is_err());
+    assert!(msgpack.decode::<u8>(&Message::from_bytes(vec![1, 2])).is_err());
+    assert!(xml.decode::<Tree>(&Message::from_text("<a>".repeat(100_000))).is_err());
     let entity = r#"<!DOCTYPE Line [<!ENTITY e "x">]><Line><sku>&e;</sku><price>1</price></Line>"#;
-    assert!(xml.decode::<Line>(&Message::text(entity)).is_err());
+    assert!(xml.decode::<Line>(&Message::from_text(entity)).is_err());
 }

@@ -16,7 +16,8 @@ pub struct XmlConverter;
 
 impl MessageConverter for XmlConverter {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let mut message = Message::text(quick_xml::se::to_string(value).map_err(ConversionError::write)?);
+        let mut message =
+            Message::from_text(quick_xml::se::to_string(value).map_err(ConversionError::write)?);
         message.set_property(Properties::CONTENT_TYPE, "application/xml")?;
         Ok(message)
     }

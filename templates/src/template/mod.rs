@@ -210,7 +210,7 @@ impl JmsTemplate {
     ///     let app = builder.start().await?;
     ///     let template = app.template()?;
     ///
-    ///     let id = template.send(&Message::text("tea")).await?;
+    ///     let id = template.send(&Message::from_text("tea")).await?;
     ///     println!("the broker stored {id}");
     ///     Ok(())
     /// }
@@ -448,7 +448,7 @@ impl JmsTemplate {
     ///     let orders = Destination::queue("orders")?;
     ///     template
     ///         .execute(|session| async move {
-    ///             session.send(&orders, &Message::text("tea"), &SendOptions::default()).await?;
+    ///             session.send(&orders, &Message::from_text("tea"), &SendOptions::default()).await?;
     ///             Ok(())
     ///         })
     ///         .await?;

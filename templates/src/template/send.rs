@@ -131,8 +131,8 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     /// Sets the message group (`JMSXGroupID`). A queue delivers each group to one consumer at a time, in order.
-    pub fn group(self, id: impl Into<Arc<str>>) -> Self {
-        self.property(GROUP_ID, Value::String(id.into()))
+    pub fn group(self, id: impl AsRef<str>) -> Self {
+        self.property(GROUP_ID, id.as_ref())
     }
 
     /// Marks the message as the last of its [group](Self::group). Once the message is acknowledged, the
@@ -159,19 +159,19 @@ impl<'a, D> SendBuilder<'a, D> {
     /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
     /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere and NATS treat
     /// the id as an ordinary property.
-    pub fn duplicate_id(self, id: impl Into<Arc<str>>) -> Self {
-        self.property(DUPLICATE_ID, Value::String(id.into()))
+    pub fn duplicate_id(self, id: impl AsRef<str>) -> Self {
+        self.property(DUPLICATE_ID, id.as_ref())
     }
 
     /// Sets the correlation id.
-    pub fn correlation_id(mut self, id: impl Into<Arc<str>>) -> Self {
-        self.correlation_id = Some(id.into());
+    pub fn correlation_id(mut self, id: impl AsRef<str>) -> Self {
+        self.correlation_id = Some(id.as_ref().into());
         self
     }
 
     /// Sets the `JMSType` header.
-    pub fn message_type(mut self, message_type: impl Into<Arc<str>>) -> Self {
-        self.message_type = Some(message_type.into());
+    pub fn message_type(mut self, message_type: impl AsRef<str>) -> Self {
+        self.message_type = Some(message_type.as_ref().into());
         self
     }
 

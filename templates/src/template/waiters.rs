@@ -181,7 +181,7 @@ mod tests {
         let waiters = Waiters::new();
         let (registration, mut receiver) = waiters.register();
         for id in ["ID:producer:1", "ID:producer:2"] {
-            let mut reply = Message::text("reply");
+            let mut reply = Message::from_text("reply");
             reply.headers_mut().correlation_id = Some(id.into());
             waiters.route(reply);
         }

@@ -90,7 +90,7 @@ fn xa(number: i32) -> StoreTransaction {
 
 /// Builds a message whose priority is 1 if `id` is odd, and 0 otherwise.
 fn message(id: u64) -> Arc<Message> {
-    let mut message = Message::bytes(id.to_le_bytes().to_vec());
+    let mut message = Message::from_bytes(id.to_le_bytes().to_vec());
     message.headers_mut().priority = Priority::new((id % 2) as u8).unwrap();
     message.set_property("JMSXGroupID", "red").unwrap();
     Arc::new(message)

@@ -22,11 +22,11 @@ async fn broker_recovers_the_duplicate_ids_without_loading_messages() {
         let connection = ConnectionFactory::from_url("vm://ids").unwrap().create_connection().await.unwrap();
         let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
         for id in ids {
-            let mut message = Message::text("order");
+            let mut message = Message::from_text("order");
             message.set_property(DUPLICATE_ID, id.to_string()).unwrap();
             with_timeout(session.send(&orders(), &message, &SendOptions::default())).await.unwrap();
         }
-        session.send(&orders(), &Message::text("no id"), &SendOptions::default()).await.unwrap();
+        session.send(&orders(), &Message::from_text("no id"), &SendOptions::default()).await.unwrap();
         with_timeout(session.commit()).await.unwrap();
         assert_eq!(broker.counts(&orders()).unwrap().enqueued, enqueued);
         broker.stop();

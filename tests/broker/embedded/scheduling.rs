@@ -42,7 +42,7 @@ impl PagingBroker {
     async fn schedule_shuffled(&self, count: u64) -> Vec<String> {
         let (session, mut ids) = (self.session(AcknowledgeMode::Transacted).await, Vec::new());
         for seconds in (0..count).map(|number| 1 + number * 2_221 % count) {
-            let mut message = Message::text(seconds.to_string());
+            let mut message = Message::from_text(seconds.to_string());
             Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
             let priority = Priority::new(4 + (seconds % 2) as u8).ok();
             let options = SendOptions::default().with_priority(priority);
@@ -175,7 +175,7 @@ async fn check_shuffled_backlog(name: &str, messages: u64) {
     connection.start().unwrap();
     let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
     for seconds in (0..messages).map(|number| 1 + number * 2_221 % messages) {
-        let mut message = Message::text(seconds.to_string());
+        let mut message = Message::from_text(seconds.to_string());
         Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
         session.send(&orders(), &message, &SendOptions::default()).await.unwrap();
     }
@@ -199,7 +199,7 @@ async fn schedule_follows_a_step_while_idle_and_its_correction_during_a_restart(
     let (start, hour) = (Clock::system().now(), Duration::from_hours(1));
     let (files, clock) = (SimFileSystem::new(), Clock::manual(start));
     let running = PagingBroker::start("clock-step", &files, &clock).await;
-    let (session, mut message) = (running.session(AcknowledgeMode::Client).await, Message::text("tick"));
+    let (session, mut message) = (running.session(AcknowledgeMode::Client).await, Message::from_text("tick"));
     let consumer = session.create_consumer(&orders()).await.unwrap();
     Schedule::cron("0 * * * *").apply_to(&mut message);
     session.send(&orders(), &message, &SendOptions::default()).await.unwrap();

@@ -27,7 +27,7 @@ fn start_on(name: &str, memory_limit: u64) -> (Broker, Arc<FakeStore>) {
 
 fn large_message(sequence: u64) -> Message {
     let mut message = message(sequence);
-    *message.body_mut().unwrap() = Message::bytes(vec![7; 3_000]).body().clone();
+    *message.body_mut().unwrap() = Message::from_bytes(vec![7; 3_000]).body().clone();
     message
 }
 

@@ -88,7 +88,7 @@ pub(crate) fn orders() -> Destination {
 pub(crate) fn message(sequence: u64) -> Message {
     static PRODUCERS: AtomicU64 = AtomicU64::new(0);
     let producer = format!("p{}", PRODUCERS.fetch_add(1, Ordering::Relaxed));
-    let mut message = Message::text("body");
+    let mut message = Message::from_text("body");
     message.headers_mut().destination = Some(orders());
     message.headers_mut().message_id = Some(MessageId { producer: producer.into(), sequence });
     message

@@ -164,7 +164,7 @@ fn uncommitted_messages_leave_memory_although_their_subscribers_take_several_ste
     harness.begin(connection, 1);
     (1..=15)
         .for_each(|n| _ = harness.send_in(connection, 1, with_property(message(&prices(), n), 32 * 1024)));
-    let mut big = Message::text("x".repeat(memory_limit as usize / 2));
+    let mut big = Message::from_text("x".repeat(memory_limit as usize / 2));
     *big.headers_mut() = message(&queue("q"), 1).headers().clone();
     let other = harness.connect();
     let request = harness.send(other, big);
@@ -585,7 +585,7 @@ fn send_timeouts_are_charged_for_finding_the_destinations_that_hold_the_memory()
     harness.checks_counters = false;
     let connection = harness.connect();
     (0..2_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
-    let mut big = Message::text("x".repeat(8 << 20));
+    let mut big = Message::from_text("x".repeat(8 << 20));
     *big.headers_mut() = non_persistent(&queue("late"), 1).headers().clone();
     let sends: Vec<_> = (0..100).map(|_| harness.send(connection, big.clone())).collect();
     harness.finish_postponed();

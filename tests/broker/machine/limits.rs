@@ -18,7 +18,7 @@ const DONE: Option<&Outcome> = Some(&Ok(Confirmation::Done));
 const MIB: u64 = 1024 * 1024;
 
 pub(crate) fn with_size(mut message: Message, bytes: usize) -> Message {
-    *message.body_mut().unwrap() = Message::bytes(vec![7; bytes]).body().clone();
+    *message.body_mut().unwrap() = Message::from_bytes(vec![7; bytes]).body().clone();
     message
 }
 

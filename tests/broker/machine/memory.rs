@@ -23,7 +23,7 @@ fn with_memory_limit(messages: u64) -> Harness {
 
 fn large(orders: &Destination, bytes: usize) -> Message {
     let mut message = message(orders, 1);
-    *message.body_mut().unwrap() = Message::bytes(vec![7; bytes]).body().clone();
+    *message.body_mut().unwrap() = Message::from_bytes(vec![7; bytes]).body().clone();
     message
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn temporary(kind: DestinationKind, connection: ConnectionKey, number
 pub(crate) fn message(destination: &Destination, sequence: u64) -> Message {
     static PRODUCERS: AtomicU64 = AtomicU64::new(0);
     let producer = format!("ID:test-{}", PRODUCERS.fetch_add(1, Ordering::Relaxed));
-    let mut message = Message::text(format!("m{sequence}"));
+    let mut message = Message::from_text(format!("m{sequence}"));
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(MessageId { producer: producer.into(), sequence });

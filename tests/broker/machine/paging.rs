@@ -10,7 +10,7 @@ use super::harness::*;
 
 fn sized_message(destination: &Destination, sequence: u64, bytes: usize) -> Message {
     let mut message = message(destination, sequence);
-    *message.body_mut().unwrap() = Message::bytes(vec![7; bytes]).body().clone();
+    *message.body_mut().unwrap() = Message::from_bytes(vec![7; bytes]).body().clone();
     message
 }
 

@@ -314,7 +314,7 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
     let (connection, both, second) = (harness.connect(), queue("a,b"), Duration::from_secs(1));
     let consumer = harness.consumer(connection, &both, window(10));
     for sequence in 1..=3 {
-        let mut large = Message::text("x".repeat(1024 * 1024));
+        let mut large = Message::from_text("x".repeat(1024 * 1024));
         large.headers_mut().clone_from(message(&both, sequence).headers());
         Schedule::after(second).apply_to(&mut large);
         harness.send(connection, large);
@@ -338,7 +338,7 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
 const LARGE_BYTES: u64 = 1024 * 1024;
 
 fn large(to: &Destination, sequence: u64, mode: DeliveryMode) -> Message {
-    let mut large = Message::bytes(vec![sequence as u8; LARGE_BYTES as usize]);
+    let mut large = Message::from_bytes(vec![sequence as u8; LARGE_BYTES as usize]);
     large.headers_mut().clone_from(message(to, sequence).headers());
     large.headers_mut().delivery_mode = mode;
     large

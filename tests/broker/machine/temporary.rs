@@ -247,7 +247,7 @@ fn deleting_a_temporary_queue_fails_its_blocked_sends_and_unblocks_other_sends()
     let (owner, other) = (harness.connect(), harness.connect());
     let (replies, orders) = (harness.temporary_queue(owner), queue("orders"));
     let large = |destination: &Destination, sequence| {
-        let mut large = corriere_core::Message::bytes(vec![7; 1_500]);
+        let mut large = corriere_core::Message::from_bytes(vec![7; 1_500]);
         *large.headers_mut() = non_persistent(destination, sequence).headers().clone();
         large
     };

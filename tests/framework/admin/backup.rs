@@ -45,7 +45,11 @@ fn message_of_every_type() -> Vec<Message> {
     plain.headers_mut().reply_to = Some("temp-topic://ID:peer:1".parse().unwrap());
     let bodies =
         [Body::Text(None), Body::text(""), Body::bytes(vec![0, 255]), Body::Map(map), Body::Stream(stream)];
-    bodies.into_iter().map(Message::new).chain([plain, Message::object(vec![1], "a/b", "Order")]).collect()
+    bodies
+        .into_iter()
+        .map(Message::new)
+        .chain([plain, Message::from_object(vec![1], "a/b", "Order")])
+        .collect()
 }
 
 async fn contents(app: &Application) -> Vec<Vec<Arc<Message>>> {
@@ -135,7 +139,7 @@ async fn import_restores_purged_messages_in_order_without_rejecting_them_as_dupl
     client.send("queues/work", 2);
     client.send("queues/other", 1);
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
-    session(&app, "").await.send(&queue("work"), &Message::text("last"), &options).await.unwrap();
+    session(&app, "").await.send(&queue("work"), &Message::from_text("last"), &options).await.unwrap();
     let (_, export) = client.call("GET export?destination=work", "");
     client.ok("POST queues/work/purge", "{}");
     assert_eq!(client.ok("POST import", &export)["messages"], 3);

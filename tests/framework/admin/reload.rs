@@ -95,7 +95,7 @@ async fn removing_a_permission_ends_only_the_consumers_and_requests_that_need_it
     send_text(&eve, &queue("lost.full"), "first").await;
     let mut posted = OpenRequest::post(&app, "eve", "queues/lost.full/messages", r#"{"messages": [{}]}"#);
     let send = async |session: &Session| {
-        session.send(&queue("lost.full"), &Message::text("late"), &SendOptions::default()).await
+        session.send(&queue("lost.full"), &Message::from_text("late"), &SendOptions::default()).await
     };
     let reload = async {
         wait_for_blocked_sends(&app, "lost.full", 2).await;

@@ -7,6 +7,7 @@ use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_store::MemoryStore;
+use corriere_tests::log_capture::LogCapture;
 use tokio::time::timeout;
 
 use crate::{application, startup_errors};
@@ -53,6 +54,49 @@ async fn startup_does_not_wait_for_external_broker() {
     timeout(TEST_TIMEOUT, app.containers()[0].ready()).await.unwrap();
     timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
     external.stop();
+}
+
+const REMOTE: &str = "connection_factories.main.url = 'tcp://127.0.0.1:1'\n";
+
+#[tokio::test]
+async fn embedded_broker_starts_only_if_something_uses_it() {
+    let (log, _guard) = LogCapture::capture();
+    for (keys, is_started) in [
+        ("", false),
+        ("broker.listen = ['tcp://127.0.0.1:0']", true),
+        ("connection_factories.own.url = 'vm://spare?jms.sendTimeout=5'", true),
+    ] {
+        let app = application(&format!("{REMOTE}broker.name = 'spare'\n{keys}")).listeners([]);
+        let app = app.start().await.unwrap();
+        assert_eq!(app.broker().is_ok(), is_started, "{keys}");
+        app.stop().await;
+    }
+    assert_eq!(log.lines_with("broker `spare` is not started"), 1);
+}
+
+#[tokio::test]
+async fn redelivery_settings_of_a_broker_without_consumers_fail_startup() {
+    for keys in [
+        "broker.redelivery.maximum_redeliveries = -1",
+        "broker.dead_letter_strategy = 'shared'",
+        "broker.policies.all = { queue = '>', redelivery.maximum_redeliveries = -1 }",
+    ] {
+        let builder = |more: &str| application(&format!("{REMOTE}{keys}\n{more}")).listeners([]);
+        // A console is no consumer.
+        for more in ["", "broker.admin = '127.0.0.1:0'"] {
+            let errors = startup_errors(builder(more)).await;
+            let is_advice = |error: &String| error.starts_with("`broker.") && error.contains("`[listeners]`");
+            assert!(errors.iter().any(is_advice), "{errors:?}");
+        }
+        builder("broker.listen = ['tcp://127.0.0.1:0']").check().unwrap();
+    }
+}
+
+#[tokio::test]
+#[should_panic(expected = "`[listeners]`")]
+async fn test_kit_refuses_the_redelivery_settings_of_an_unused_broker() {
+    let app = TestApp::new().config(REMOTE).set("broker.redelivery.maximum_redeliveries", 1);
+    app.listeners([]).start().await;
 }
 
 /// Opens a connection so that the factory's client id is already in use when the listeners start.

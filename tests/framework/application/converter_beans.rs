@@ -54,7 +54,7 @@ impl MessageConverter for Shouting {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let plain = TextConverter.to_message(value)?;
         let Body::Text(Some(text)) = plain.body() else { return Ok(plain) };
-        Ok(Message::text(format!("{text}{}", self.mark())))
+        Ok(Message::from_text(format!("{text}{}", self.mark())))
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
@@ -86,7 +86,7 @@ impl MessageConverter for Upper {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let plain = TextConverter.to_message(value)?;
         let Body::Text(Some(text)) = plain.body() else { return Ok(plain) };
-        Ok(Message::text(text.to_uppercase()))
+        Ok(Message::from_text(text.to_uppercase()))
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
@@ -129,7 +129,7 @@ async fn converter_bean_is_used_by_templates_and_listeners(app: TestApp) {
     let (concrete, converter): (Bean<Shouting>, Bean<dyn MessageConverter>) =
         (app.bean("loud"), app.bean("loud"));
     assert_eq!(concrete.times, 3);
-    assert_eq!(converter.decode::<String>(&Message::text("so!!!")).unwrap(), "so");
+    assert_eq!(converter.decode::<String>(&Message::from_text("so!!!")).unwrap(), "so");
 }
 
 #[tokio::test]

@@ -39,7 +39,7 @@ async fn session(url: &str, mode: AcknowledgeMode) -> Session {
 }
 
 fn numbered(number: u32, bytes: usize) -> Message {
-    Message::bytes(number.to_le_bytes().repeat(bytes / 4))
+    Message::from_bytes(number.to_le_bytes().repeat(bytes / 4))
 }
 
 async fn send(session: &Session, to: &Destination, message: &Message, delivery_mode: DeliveryMode) {

@@ -25,7 +25,7 @@ async fn reads_jms_headers(
 async fn handler_arguments_are_extracted_from_headers_and_range_checked_properties(app: TestApp) {
     let app = app.listeners([reads_jms_headers::DEF]).start().await;
     for size in [255, 256] {
-        let mut message = Message::text("");
+        let mut message = Message::from_text("");
         message.headers_mut().correlation_id = Some("A".into());
         message.set_property("size", size).unwrap();
         app.send_message("in", &message).await;
@@ -48,7 +48,7 @@ async fn on_valid_order(order: Valid<Order>, _headers: Headers) -> anyhow::Resul
 
 #[jms_listener(topic = QUANTITIES, send_to = OUT)]
 async fn on_quantity(quantity: u32) -> Message {
-    Message::text(format!("{quantity} items"))
+    Message::from_text(format!("{quantity} items"))
 }
 
 #[corriere::test]
@@ -76,7 +76,7 @@ async fn handler_can_override_the_destination_and_qos_of_its_reply(app: TestApp)
     let config = "[destinations]\nin = { queue = 'in' }\nexpress = { queue = 'shop.express' }";
     let app = app.config(config).listeners([routes::DEF]).start().await;
     for destination in ["express", "unknown"] {
-        let mut request = Message::text(destination);
+        let mut request = Message::from_text(destination);
         request.headers_mut().reply_to = Some(Destination::queue("ignored").unwrap());
         app.send_message("in", &request).await;
     }

@@ -97,7 +97,7 @@ async fn templates_and_connection_factories_are_available_as_beans() {
     assert!(template.connection_factory().is_same(&factory));
     assert!(app.bean_by_type::<JmsTemplate>().unwrap().connection_factory().is_same(&factory));
     let converter: Bean<dyn MessageConverter> = app.bean("json").unwrap();
-    assert_eq!(converter.decode::<u8>(&Message::text("7")).unwrap(), 7);
+    assert_eq!(converter.decode::<u8>(&Message::from_text("7")).unwrap(), 7);
     assert_eq!(
         app.bean::<JmsTemplate>("order_templte").unwrap_err().to_string(),
         "no bean named `order_templte` (did you mean `order_template`?); available: `main: \
@@ -159,7 +159,7 @@ fn top_level_error_type_wraps_other_errors_and_is_smaller_than_128_bytes() {
         Ok(text.parse()?)
     }
     assert!(matches!(resolve("a").unwrap_err(), Error::Destination(_)));
-    assert!(matches!(set_invalid_property(&mut Message::text("")).unwrap_err(), Error::Client(_)));
+    assert!(matches!(set_invalid_property(&mut Message::from_text("")).unwrap_err(), Error::Client(_)));
     assert!(empty_queue_name().is_err() && parse_concurrency("0").is_err() && parse_ack_mode("x").is_err());
     // Clippy's `result_large_err` fires at 128 bytes.
     assert!(size_of::<Error>() < 128, "{} bytes", size_of::<Error>());

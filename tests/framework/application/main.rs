@@ -14,6 +14,7 @@ mod data_directory;
 mod deletion;
 mod durable_listeners;
 mod flow_control;
+mod group_inheritance;
 mod handler_errors;
 mod handler_signatures;
 mod health;

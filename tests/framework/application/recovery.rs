@@ -70,7 +70,7 @@ async fn on_work_transacted(
     watch: Bean<DeliveryProbe>,
 ) -> Result<String, ListenerError> {
     let copies = Destination::queue("copies").unwrap();
-    session.send(&copies, &Message::text(text.clone()), &SendOptions::default()).await?;
+    session.send(&copies, &Message::from_text(text.clone()), &SendOptions::default()).await?;
     watch.record_and_wait(&text, &delivery).await;
     Ok(text)
 }

@@ -68,7 +68,7 @@ async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_i
     let delivery = next(&consumer).await;
 
     pipeline.begin(false);
-    let mut reply = Arc::new(Message::text("reply"));
+    let mut reply = Arc::new(Message::from_text("reply"));
     let input =
         pipeline.hand_over(&delivery, Some((&queue("out"), &mut reply, &SendOptions::default()))).unwrap();
     let inputs = [&input];

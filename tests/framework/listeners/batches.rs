@@ -54,7 +54,7 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
         let good: Vec<_> = (0..45).map(|number| number.to_string()).collect();
         let mut messages: Vec<_> = good.iter().map(|text| json(text)).collect();
         messages.insert(7, json("bad"));
-        messages.insert(30, Message::bytes(vec![0xff]));
+        messages.insert(30, Message::from_bytes(vec![0xff]));
         for message in &messages {
             template.to("in").send(message).await.unwrap();
         }

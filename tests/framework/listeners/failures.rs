@@ -173,10 +173,10 @@ async fn on_number(number: u64, log: Bean<Log>) {
 async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages() {
     let fixture = Fixture::new().await;
     let container = fixture.start(on_number::DEF).await;
-    fixture.send_message("numbers", &Message::text("1")).await;
+    fixture.send_message("numbers", &Message::from_text("1")).await;
     fixture.send("numbers", "two").await;
-    fixture.send_message("numbers", &Message::text("{")).await;
-    fixture.send_message("numbers", &Message::text("4")).await;
+    fixture.send_message("numbers", &Message::from_text("{")).await;
+    fixture.send_message("numbers", &Message::from_text("4")).await;
     fixture.reports.wait_for(4).await;
     assert_eq!(fixture.log.all(), ["1", "4"]);
     use DeliveryOutcome::{DeadLettered, Settled};
@@ -226,9 +226,9 @@ async fn optional_payload_is_none_for_empty_body() {
     for message in [
         Message::new(corriere::core::Body::Empty),
         Message::new(corriere::core::Body::Text(None)),
-        Message::text(""),
-        Message::bytes(Vec::new()),
-        Message::text("7"),
+        Message::from_text(""),
+        Message::from_bytes(Vec::new()),
+        Message::from_text("7"),
     ] {
         fixture.send_message("empty", &message).await;
     }

@@ -24,7 +24,7 @@ async fn unconvertible_message_does_not_affect_unacked_messages() {
         })
         .await;
     for job in ["1", "2", "3", "4", "no number"] {
-        fixture.send_message("jobs", &Message::text(job)).await;
+        fixture.send_message("jobs", &Message::from_text(job)).await;
     }
     fixture.reports.wait_for(5).await;
     use DeliveryOutcome::{DeadLettered, LeftToListener};

@@ -227,7 +227,7 @@ async fn ignores_send_error(text: String, delivery: Delivery, session: Session) 
     session.send(&queue("replies"), &json(&text), &SendOptions::default()).await?;
     let size = if delivery.delivery_count() == 1 { 2_000_000 } else { 10 };
     let options = SendOptions::default().with_timeout(secs(0));
-    let sent = session.send(&queue("audit"), &Message::bytes(vec![0; size]), &options).await;
+    let sent = session.send(&queue("audit"), &Message::from_bytes(vec![0; size]), &options).await;
     assert_eq!(sent.is_ok(), delivery.delivery_count() > 1);
     Ok(())
 }
@@ -260,7 +260,7 @@ async fn returns_large_reply(_text: String) -> String {
 
 #[jms_listener(queue = "requests", ack = "transacted")]
 async fn sends_large_message(_text: String, session: Session) -> Result<(), ListenerError> {
-    let long = Message::bytes(vec![0; 10_000]);
+    let long = Message::from_bytes(vec![0; 10_000]);
     session.send(&queue("answers"), &long, &SendOptions::default()).await?;
     Ok(())
 }

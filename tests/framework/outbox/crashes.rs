@@ -80,6 +80,8 @@ async fn start(url: &str, directory: &Path) -> Fixture {
         .listeners([])
         .data_directory(directory)
         .set("broker.name", name)
+        // The application cannot know that `steps:` leads to its broker, and would not start an unused one.
+        .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         .set("broker.store.max_file_length", "1MiB")
         .connection_factory("broker", ConnectionFactory::from_url(&format!("steps://{name}")).unwrap())
         .set("data_sources.db.url", url)

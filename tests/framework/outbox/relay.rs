@@ -15,7 +15,7 @@ pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     send().convert_and_send_in(&mut transaction, &1).await.unwrap();
     let wildcard = fixture.template.to("orders.*").convert_and_send_in(&mut transaction, &1).await;
     assert!(wildcard.unwrap_err().to_string().contains("wildcard"));
-    let mut large = Message::text("x");
+    let mut large = Message::from_text("x");
     large.set_property("padding", "x".repeat(128 * 1024)).unwrap();
     let rejected = fixture.template.to("orders").send_in(&mut transaction, &large).await;
     assert!(rejected.unwrap_err().to_string().contains("put large values in the body"));

@@ -83,8 +83,8 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
 pub(super) async fn early_messages_wait_for_the_start(url: &str) {
     let bystander = ListenerDef::new("bystander", async |_: i64| {}).topic("bonuses");
     let app = start_with(url, [Tally::DEFS, bystander.clone()]).await;
-    // The broker must not mistake the held copy for a duplicate, or let it expire.
-    let early = app.template().to(ENTRIES).duplicate_id("first").time_to_live(secs(10));
+    // The broker must not mistake the held copy for a duplicate.
+    let early = app.template().to(ENTRIES).duplicate_id("first").time_to_live(secs(HOUR));
     early.convert_and_send(&entry("a", 10)).await.unwrap();
     app.template().to(BONUSES).property("tally", "a").convert_and_send(&100).await.unwrap();
     assert_eq!(app.saga_state::<Tally>("a").await, None);
@@ -94,6 +94,21 @@ pub(super) async fn early_messages_wait_for_the_start(url: &str) {
     assert_eq!(app.saga_state("a").await, Some(Tally::Open(111)));
     app.settled(Tally::ADDED).await.failed().times(0);
     app.settled(bystander).await.acked().times(1);
+    assert_eq!(count(&app, "corriere_saga_held").await, 0);
+}
+
+pub(super) async fn stored_message_expires(url: &str) {
+    let app = start(url).await;
+    // The first expires as the oldest message, and the third behind one that stays.
+    for (amount, time_to_live) in [(10, 5), (100, 0), (1_000, 5), (10_000, HOUR)] {
+        let send = app.template().to(ENTRIES).time_to_live(secs(time_to_live));
+        send.convert_and_send(&entry("a", amount)).await.unwrap();
+    }
+    app.idle().await.advance(secs(600));
+    app.idle().await.send(OPENINGS, &entry("a", 1)).await;
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(10_101)));
+    let dead_letters = format!("{:?}", app.idle().await.dead_letters(ENTRIES).await);
+    assert_eq!(dead_letters.matches("before it expired").count(), 2, "{dead_letters}");
     assert_eq!(count(&app, "corriere_saga_held").await, 0);
 }
 
@@ -329,7 +344,7 @@ pub(super) async fn steps_that_wait_for_one_instance_take_no_connections(url: &s
     let app = start(url).await;
     app.send(OPENINGS, &entry("other", 1)).await;
     let store = app.idle().await.bean::<Bean<SagaStore>>("db");
-    let mut message = Message::text("");
+    let mut message = Message::from_text("");
     message.set_property(MESSAGE_KEY, "once").unwrap();
     let begin = || Box::pin(store.begin("tally", "added", "hot", &message));
     let _first = begin().await.unwrap();

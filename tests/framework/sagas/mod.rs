@@ -1,5 +1,6 @@
 //! Tests sagas against each supported database.
 
+mod deployments;
 mod guide_example;
 mod hard_cases;
 mod middleware;
@@ -52,9 +53,11 @@ macro_rules! on_each_database {
 }
 
 on_each_database! {
+    deployments::interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place,
     hard_cases::concurrent_starts_create_one_instance,
     hard_cases::parallel_messages_on_two_applications_lose_no_update_and_never_fail,
     hard_cases::early_messages_wait_for_the_start,
+    hard_cases::stored_message_expires,
     hard_cases::early_message_is_dead_lettered_after_an_hour,
     hard_cases::duplicates_and_late_messages_change_nothing,
     hard_cases::timeout_fires_once_unless_it_is_cancelled_or_restarted,

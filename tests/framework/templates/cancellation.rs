@@ -153,7 +153,9 @@ async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
         async move {
             template
                 .execute(|session| async move {
-                    session.send(&orders, &corriere_core::Message::text("x"), &Default::default()).await?;
+                    session
+                        .send(&orders, &corriere_core::Message::from_text("x"), &Default::default())
+                        .await?;
                     reached.notify_one();
                     std::future::pending::<Result<(), corriere_templates::TemplateError>>().await
                 })

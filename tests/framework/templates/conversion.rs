@@ -25,8 +25,8 @@ async fn expect_conversion_error(template: &JmsTemplate) -> ConversionError {
 async fn first_conversion_failure_does_not_increment_the_delivery_count() {
     let fixture = Fixture::start();
     let template = fixture.template();
-    let id = template.send(&Message::text("many")).await.unwrap();
-    template.send(&Message::text("behind")).await.unwrap();
+    let id = template.send(&Message::from_text("many")).await.unwrap();
+    template.send(&Message::from_text("behind")).await.unwrap();
     let error = expect_conversion_error(&template).await.to_string();
     assert!(error.contains(&id.to_string()) && error.contains("queue://orders"), "{error}");
 
@@ -41,7 +41,7 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count() {
 async fn message_is_dead_lettered_after_repeated_conversion_failures() {
     let fixture = Fixture::start();
     let template = fixture.template();
-    let sent = template.send(&Message::text("many")).await.unwrap();
+    let sent = template.send(&Message::from_text("many")).await.unwrap();
     // Four receives fail: the first failure is not counted, and the policy allows three deliveries.
     for _ in 0..4 {
         expect_conversion_error(&template).await;
@@ -57,7 +57,7 @@ async fn message_is_dead_lettered_after_repeated_conversion_failures() {
 async fn conversion_failure_in_a_transaction_increments_the_delivery_count() {
     let fixture = Fixture::start();
     let template = fixture.builder().transacted(true).build().unwrap();
-    template.send(&Message::text("many")).await.unwrap();
+    template.send(&Message::from_text("many")).await.unwrap();
     expect_conversion_error(&template).await;
     let message = template.receive().await.unwrap().unwrap();
     assert_eq!(message.headers().delivery_count, 2);
@@ -85,16 +85,16 @@ async fn message_stays_in_the_queue_if_its_body_cannot_be_converted() {
     let cases = [
         (&text, Message::new(Body::Empty), false),
         (&text, Message::new(Body::Text(None)), false),
-        (&text, Message::text(""), true),
-        (&text, Message::bytes("abc"), false),
-        (&text, Message::map(MapBody::new()), false),
-        (&text, Message::stream(StreamBody::default()), false),
+        (&text, Message::from_text(""), true),
+        (&text, Message::from_bytes("abc"), false),
+        (&text, Message::from_map(MapBody::new()), false),
+        (&text, Message::from_stream(StreamBody::default()), false),
         (&json, Message::new(Body::Empty), false),
-        (&json, Message::stream(StreamBody::default()), false),
-        (&json, Message::map(null_entry), false),
-        (&bytes, Message::bytes(""), false),
-        (&bytes, Message::text("abc"), false),
-        (&map, Message::map(MapBody::new()), false),
+        (&json, Message::from_stream(StreamBody::default()), false),
+        (&json, Message::from_map(null_entry), false),
+        (&bytes, Message::from_bytes(""), false),
+        (&bytes, Message::from_text("abc"), false),
+        (&map, Message::from_map(MapBody::new()), false),
     ];
     for (converter, message, is_a_string) in cases {
         let fixture = Fixture::start();

@@ -39,7 +39,7 @@ async fn execute_with_producer_uses_the_send_options_of_the_template() {
     let options = SendOptions::default().with_priority(Priority::new(8).ok());
     let template = fixture.builder().transacted(true).send_options(options).build().unwrap();
     let sent = template.execute_with_producer("orders", |_, producer| async move {
-        Ok(producer.send(&Message::text("a")).await?)
+        Ok(producer.send(&Message::from_text("a")).await?)
     });
     sent.await.unwrap();
     assert_eq!(template.receive().await.unwrap().unwrap().headers().priority.level(), 8);

@@ -40,7 +40,7 @@ async fn batch_send_can_partially_succeed_only_outside_a_transaction() {
     let config = BrokerConfig { memory_limit: 100_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let builder = JmsTemplate::builder(vm_factory(&broker, ""));
-    let messages = [Message::text("small"), Message::bytes(vec![0; 1_000_000])];
+    let messages = [Message::from_text("small"), Message::from_bytes(vec![0; 1_000_000])];
 
     let transacted = builder.clone().transacted(true).build().unwrap();
     let error = transacted.to("orders").send_batch(&messages).await.unwrap_err();
@@ -81,7 +81,8 @@ async fn completion_future_returns_an_error_if_the_broker_rejects_the_send() {
     let deleted =
         template.execute(async |session| Ok(session.create_temporary_queue().await?)).await.unwrap();
     deleted.delete().await.unwrap();
-    let completion = template.to(deleted.destination()).send_async(&Message::text("lost")).await.unwrap();
+    let completion =
+        template.to(deleted.destination()).send_async(&Message::from_text("lost")).await.unwrap();
     assert!(matches!(or_timeout(completion).await, Err(TemplateError::Client(_))));
 }
 
@@ -108,7 +109,7 @@ async fn close_waits_for_async_sends_blocked_by_flow_control() {
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let builder = JmsTemplate::builder(vm_factory(&broker, "")).receive_timeout(timeout);
     let (sender, receiver) = (builder.clone().build().unwrap(), builder.build().unwrap());
-    let (message, mut completions) = (Message::bytes(vec![0; 100_000]), Vec::new());
+    let (message, mut completions) = (Message::from_bytes(vec![0; 100_000]), Vec::new());
     for _ in 0..7 {
         completions.push(sender.to("orders").send_async(&message).await.unwrap());
     }

@@ -71,7 +71,7 @@ async fn receive_does_not_prefetch() {
     let fixture = Fixture::start();
     let template = fixture.template();
     for number in 0..3 {
-        template.send(&Message::text(number.to_string())).await.unwrap();
+        template.send(&Message::from_text(number.to_string())).await.unwrap();
     }
     assert!(template.receive().await.unwrap().is_some());
     assert_eq!(fixture.stats("orders").pending, 2);

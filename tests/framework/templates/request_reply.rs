@@ -92,7 +92,7 @@ async fn buffered_replies_are_received_and_acknowledged_together() {
     let fixture = Fixture::start();
     let (template, queue) = (fixture.template(), Destination::queue("replies").unwrap());
     for body in ["1", "2", "3"] {
-        template.to(&queue).send(&Message::text(body)).await.unwrap();
+        template.to(&queue).send(&Message::from_text(body)).await.unwrap();
     }
     let connection = fixture.factory.create_connection().await.unwrap();
     connection.start().unwrap();
@@ -155,7 +155,7 @@ async fn each_caller_gets_its_own_reply_even_if_correlation_ids_are_duplicated()
     let template = &fixture.builder().reply_destination("replies").build().unwrap();
     let long = "x".repeat(1_024);
     let calls = ["A", "A", "it's", "", &long].into_iter().enumerate().map(|(number, id)| async move {
-        let request = Message::text(number.to_string());
+        let request = Message::from_text(number.to_string());
         let reply = template.send_builder().correlation_id(id).send_and_receive(&request).await.unwrap();
         assert_eq!((text(&reply), reply.headers().correlation_id.as_deref()), (text(&request), Some(id)));
     });
@@ -203,7 +203,7 @@ async fn request_with_an_explicit_reply_to_is_rejected() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let result =
-        or_timeout(template.to("orders").reply_to("other").send_and_receive(&Message::text(""))).await;
+        or_timeout(template.to("orders").reply_to("other").send_and_receive(&Message::from_text(""))).await;
     assert!(matches!(result, Err(TemplateError::ReplyToOnRequest)), "{result:?}");
 }
 

@@ -73,7 +73,7 @@ proptest! {
     #[test]
     fn json_decode_never_panics(text in any::<String>()) {
         let json: Arc<dyn MessageConverter> = Arc::new(JsonConverter::new());
-        let message = corriere_core::Message::text(text);
+        let message = corriere_core::Message::from_text(text);
         let _ = json.decode::<Flat>(&message);
         let _ = json.decode::<Option<Vec<u8>>>(&message);
         let _ = json.decode::<char>(&message);

@@ -45,7 +45,7 @@ async fn post_processor_can_replace_the_message_after_its_properties_are_set() {
         .property("region", "north")
         .post_process(|message| {
             assert_eq!(message.property::<String>("region")?.as_deref(), Some("north"));
-            let mut other = Message::text("another");
+            let mut other = Message::from_text("another");
             other.set_property("replaced", true)?;
             Ok(other)
         })
@@ -84,7 +84,7 @@ async fn message_creator_is_called_with_the_session_used_for_the_send() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let create = |session: corriere_core::Session| async move {
-        let mut message = Message::text("created");
+        let mut message = Message::from_text("created");
         message.set_property("transacted", session.is_transacted())?;
         Ok(message)
     };
@@ -139,9 +139,9 @@ async fn custom_resolver_maps_names_to_destinations() {
 async fn resending_a_message_assigns_new_headers_without_modifying_the_original() {
     let fixture = Fixture::start();
     let template = fixture.template();
-    let original = Message::text("mine");
+    let original = Message::from_text("mine");
     let first = template.send(&original).await.unwrap();
-    assert_eq!(original, Message::text("mine"));
+    assert_eq!(original, Message::from_text("mine"));
 
     let received = template.receive().await.unwrap().unwrap();
     let options = SendOptions::default().with_time_to_live(Duration::from_secs(1));
@@ -158,7 +158,7 @@ async fn dead_lettered_message_can_be_resent_and_expire_again() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let short = Duration::from_secs(1);
-    let mut message = Message::text("late");
+    let mut message = Message::from_text("late");
     for _ in 0..2 {
         let sent = template.send_builder().time_to_live(short).send(&message).await.unwrap();
         fixture.clock.advance(Duration::from_secs(2));

@@ -166,7 +166,7 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.to("stock").send(&Message::text("many")).await.unwrap();
+    template.to("stock").send(&Message::from_text("many")).await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     let take_stock = async |_: &Message| match template.receive_and_convert_from::<u32>("stock").await {
         Err(TemplateError::Conversion(ConversionError::Read { .. })) => Err("no number"),
@@ -182,7 +182,7 @@ async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction(
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.to("stock").send(&Message::text("many")).await.unwrap();
+    template.to("stock").send(&Message::from_text("many")).await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     listener
         .handle(async |_| {
@@ -205,7 +205,7 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
         let orders = Arc::clone(&orders);
         template.execute(move |session| async move {
             for number in 0..count {
-                let message = Message::text(format!("{number}"));
+                let message = Message::from_text(format!("{number}"));
                 session.send(&orders, &message, &Default::default()).await?;
             }
             if fails { Err(TemplateError::callback("changed my mind")) } else { Ok(count) }

@@ -433,7 +433,7 @@ async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
 }
 
 async fn publish_with_type(session: &Session, topic: &Destination) -> String {
-    let mut order = Message::text("0");
+    let mut order = Message::from_text("0");
     order.headers_mut().message_type = Some("order".into());
     session.send(topic, &order, &Default::default()).await.unwrap().to_string()
 }
@@ -544,9 +544,9 @@ async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
 
         let template = JmsTemplate::builder(from.connection().factory().clone());
         let (template, request) =
-            (template.receive_timeout(Duration::from_secs(120)).build().unwrap(), Message::text("?"));
+            (template.receive_timeout(Duration::from_secs(120)).build().unwrap(), Message::from_text("?"));
         let (reply, ()) = tokio::join!(template.to(name).send_and_receive(&request), async {
-            let (request, mut reply) = (next(&consumer).await, Message::text("!"));
+            let (request, mut reply) = (next(&consumer).await, Message::from_text("!"));
             reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
             to.send(request.headers().reply_to.as_ref().unwrap(), &reply, &Default::default()).await.unwrap();
         });

@@ -113,9 +113,9 @@ async fn room_is_a_topic_in_both_directions() {
         assert_eq!(delivery.message().properties().get(name), Some(&Value::String(value.into())));
     }
 
-    let mut forged = Message::text("</body>\0");
+    let mut forged = Message::from_text("</body>\0");
     forged.set_property("XMPPFrom", "bob@shop/r").unwrap();
-    for message in [Message::bytes(vec![0xff_u8]), forged] {
+    for message in [Message::from_bytes(vec![0xff_u8]), forged] {
         session.send(&lobby, &message, &SendOptions::default()).await.unwrap();
     }
     assert_eq!(

@@ -199,7 +199,7 @@ impl Bystander {
 
     /// Uses the existing connection, a new connection with a temporary queue, and a new connection over `kind`.
     async fn work(&self, app: &Application, kind: ProtocolKind) {
-        let (orders, message) = (queue(Self::QUEUE), Message::text("order"));
+        let (orders, message) = (queue(Self::QUEUE), Message::from_text("order"));
         let options = SendOptions::default();
         check("send", self.session.send(&orders, &message, &options)).await;
         check("receive", self.consumer.receive()).await.unwrap();

@@ -86,7 +86,7 @@ impl OpenWire {
     }
 
     fn message(&mut self, outgoing: &Outgoing, output: &mut Vec<u8>) -> wire::Message {
-        let mut message = Message::text(outgoing.body());
+        let mut message = Message::from_text(outgoing.body());
         for (name, value) in &outgoing.properties {
             message.set_property(name, value.as_str()).unwrap();
         }

@@ -61,7 +61,7 @@ async fn jms_consumer_receives_a_request_and_answers_it() {
     device.publish(Publish { properties: Some(properties), ..request }).await;
 
     let delivery = next(&consumer).await;
-    let (request, mut reply) = (delivery.message(), Message::text("heat"));
+    let (request, mut reply) = (delivery.message(), Message::from_text("heat"));
     assert_eq!(request.headers().destination, Some(Destination::topic("sensors.kitchen").unwrap()));
     assert_eq!(request.as_bytes().unwrap().as_bytes(), "17");
     assert_eq!(request.property::<String>("unit").unwrap().as_deref(), Some("celsius"));

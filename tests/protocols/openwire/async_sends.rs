@@ -238,7 +238,7 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
     let producer = ProducerId(1);
     let (session, identity) = (SessionId(1), "local".into());
     local.submit_oneway(Command::OpenProducer { producer, session, identity, destination: None });
-    let mut message = Message::text("13");
+    let mut message = Message::from_text("13");
     message.headers_mut().destination = Some(queue("prices").to_core().unwrap());
     message.headers_mut().message_id = Some(MessageId { producer: "local".into(), sequence: 1 });
     let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };

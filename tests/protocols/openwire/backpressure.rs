@@ -260,7 +260,7 @@ async fn messages_prefetched_by_a_third_party_client_are_paged_out_at_the_memory
         producer.open_and_send(&to, &[]).await;
         consumer.session(1).await;
         consumer.consumer((1, 1), &to, 1_000).await;
-        let body = corriere_core::Message::bytes(vec![7; 102_400]);
+        let body = corriere_core::Message::from_bytes(vec![7; 102_400]);
         for _ in 0..150 {
             let message = producer.message(&to, &body, is_persistent);
             producer.request(message).await;

@@ -120,7 +120,7 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     peer.consumer((1, 2), &topic("prices"), 10).await;
     let plain = mock.last_opened().subscription;
     let dispatch = |subscription, number| {
-        let mut message = Message::text("x");
+        let mut message = Message::from_text("x");
         message.headers_mut().message_id = Some(MessageId { producer: "ID:p:1:1".into(), sequence: number });
         let message = Arc::new(message);
         Dispatch { subscription, number, epoch: 0, message, delivery_count: 1, is_last_attempt: false }

@@ -280,7 +280,7 @@ async fn message_is_dead_lettered_if_a_header_is_too_long_to_encode() {
     let connection = factory.create_connection().await.unwrap();
     let session = connection.create_session(corriere_core::AcknowledgeMode::Auto).await.unwrap();
     let producer = session.create_producer(Some(&orders)).await.unwrap();
-    let mut message = Message::text("x");
+    let mut message = Message::from_text("x");
     message.headers_mut().correlation_id = Some("c".repeat(70_000).into());
     producer.send(&message).await.unwrap();
     let mut peer = server.client().await;

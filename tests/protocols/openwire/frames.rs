@@ -142,7 +142,7 @@ fn compressed_zeros(length: usize) -> bytes::Bytes {
 }
 
 fn compressed_message(peer: &mut Peer, content: &bytes::Bytes) -> wire::Message {
-    let message = peer.message(&queue("orders"), &Message::bytes(vec![0]), false);
+    let message = peer.message(&queue("orders"), &Message::from_bytes(vec![0]), false);
     wire::Message { content: Some(content.clone()), compressed: true, ..message }
 }
 

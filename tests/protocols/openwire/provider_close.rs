@@ -27,7 +27,7 @@ fn dispatch(subscription: SubscriptionId) -> Dispatch {
         subscription,
         number: 1,
         epoch: 0,
-        message: Arc::new(Message::text("x")),
+        message: Arc::new(Message::from_text("x")),
         delivery_count: 1,
         is_last_attempt: false,
     }

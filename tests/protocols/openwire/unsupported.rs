@@ -47,7 +47,7 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
     for (destination, property, feature) in
         [(topic("orders.*"), "region", "wildcards"), (queue("q"), "AMQ_SCHEDULED_TIME", "invalid property")]
     {
-        let mut message = Message::text("m");
+        let mut message = Message::from_text("m");
         message.set_property(property, "1").unwrap();
         let message = peer.message(&destination, &message, true);
         let (_, error) = peer.expect_rejection(message).await;
@@ -55,7 +55,7 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
         assert!(logged().contains(feature));
         assert_eq!(server.stats(&destination).pending, 0);
     }
-    let message = peer.message(&topic("async.*"), &Message::text("m"), false);
+    let message = peer.message(&topic("async.*"), &Message::from_text("m"), false);
     peer.send_oneway(message).await;
     assert!(peer.expect_error().await.1.contains("wildcards"));
     assert!(logged().lines().any(|line| line.contains("dropped") && line.contains("async.*")));

@@ -62,7 +62,7 @@ impl Sender for OpenWireSender {
             options.delivery_delay = Some(Duration::from_millis(100 + batch.number % 30 * 100));
         }
         for text in &batch.texts {
-            let mut message = Message::text(format!(r#"{{"number":{},"text":"{text}"}}"#, batch.number));
+            let mut message = Message::from_text(format!(r#"{{"number":{},"text":"{text}"}}"#, batch.number));
             message.set_property("lane", self.lane.name)?;
             self.session.send(&to, &message, &options).await?;
         }

@@ -227,7 +227,7 @@ pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(serv
         });
     let send = |template: &JmsTemplate| {
         let template = template.clone();
-        RUNTIME.spawn(async move { template.to("orders").send(&Message::text("order")).await })
+        RUNTIME.spawn(async move { template.to("orders").send(&Message::from_text("order")).await })
     };
     let (standby_name, standby_url) = (format!("waiting{}", server.port()), server.create("waiting"));
     server.stop();

@@ -29,7 +29,7 @@ const DELAYED: DeliveryState = DeliveryState {
 
 /// Returns a message that needs a file of its own in a journal with segments of 256 KiB.
 fn large() -> Arc<Message> {
-    Arc::new(Message::bytes(vec![7; 70_000]))
+    Arc::new(Message::from_bytes(vec![7; 70_000]))
 }
 
 /// Returns messages with every type of body and of value.
@@ -61,8 +61,8 @@ fn varied() -> [Arc<Message>; 6] {
         Message::new(Body::Text(None)),
         Message::new(Body::Map(map)),
         Message::new(Body::Stream(stream)),
-        Message::bytes(vec![0, 255]),
-        Message::object(vec![1], "a/b", "Order"),
+        Message::from_bytes(vec![0, 255]),
+        Message::from_object(vec![1], "a/b", "Order"),
     ]
     .map(Arc::new)
 }

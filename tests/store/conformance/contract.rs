@@ -47,7 +47,7 @@ fn backlog_keeps_its_order_and_statistics_after_a_crash(backend: &Backend) {
 
 fn each_user_has_its_own_duplicate_history(backend: &Backend) {
     let from = |user: &str, producer: u64, sequence| {
-        let mut message = Message::text("order");
+        let mut message = Message::from_text("order");
         message.headers_mut().message_id =
             Some(MessageId { producer: format!("ID:{producer}").into(), sequence });
         message.set_property("JMSXUserID", user).unwrap();
@@ -72,7 +72,7 @@ fn each_user_has_its_own_duplicate_history(backend: &Backend) {
 
 fn large_message_is_loaded_unchanged(backend: &Backend) {
     // The message is larger than MariaDB's default `max_allowed_packet`.
-    let large = Arc::new(Message::bytes(Vec::from_iter(0..251_u8).repeat(70_000)));
+    let large = Arc::new(Message::from_bytes(Vec::from_iter(0..251_u8).repeat(70_000)));
     let store = backend.open();
     store.write([send_message(1, Arc::clone(&large))]);
     assert!(backend.recover(store).load([1]) == [Ok(large)]);
@@ -115,7 +115,7 @@ fn topic_message_is_kept_until_its_last_copy_is_removed(backend: &Backend) {
 }
 
 fn recipients_share_a_body_and_keep_their_own_destination(backend: &Backend) {
-    let sent = Arc::new(Message::bytes(vec![7; 1_500_000]));
+    let sent = Arc::new(Message::from_bytes(vec![7; 1_500_000]));
     let copies = fan_out_headers().map(|header| Ok(readdress(&sent, header.as_ref())));
     let store = backend.open();
     store.write([subscribe(0), fan_out(1, Arc::clone(&sent)), within(1, fan_out(4, sent)), Prepare(xid(1))]);

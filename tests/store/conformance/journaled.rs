@@ -58,7 +58,7 @@ fn message_is_written_directly_to_the_database_if_it_is_too_large_for_the_journa
     backend.journal.as_mut().unwrap().store_limit = Some(4 << 20);
     let store = backend.open();
     store.write([send(1)]);
-    store.write([send_message(2, Arc::new(Message::bytes(vec![7; 5 << 20])))]);
+    store.write([send_message(2, Arc::new(Message::from_bytes(vec![7; 5 << 20])))]);
     assert_eq!(backend.query(MESSAGE_IDS), [1, 2]);
     store.write([send(3)]);
     assert_eq!(backend.recover(store).ids(orders()), [1, 2, 3]);

@@ -41,7 +41,7 @@ pub(crate) fn transaction(number: u64) -> StoreTransaction {
 
 /// Returns a message whose body and headers depend on `id`.
 pub(crate) fn message(id: u64) -> Arc<Message> {
-    let mut message = Message::text(format!("message {id}"));
+    let mut message = Message::from_text(format!("message {id}"));
     let headers = message.headers_mut();
     headers.message_id = Some(MessageId { producer: format!("ID:p{}", id % 5).into(), sequence: id });
     headers.priority = Priority::new([4, 4, 9][id as usize % 3]).unwrap();

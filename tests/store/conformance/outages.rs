@@ -115,7 +115,7 @@ fn startup_reads_only_the_messages_of_pages_that_have_delivery_state() {
 
 #[test]
 fn oversized_operation_fails_only_its_own_transaction() {
-    let (backend, mut oversized) = (Backend::sqlite(), Message::text("order"));
+    let (backend, mut oversized) = (Backend::sqlite(), Message::from_text("order"));
     oversized.headers_mut().message_id = Some(MessageId { producer: "p".repeat(40_000).into(), sequence: 1 });
     let store = backend.open();
     store.write([within(1, send(1))]);

@@ -27,16 +27,17 @@ pub(crate) fn run(server: &mut Database) {
     let mut stale = cluster.take_master();
     let client = template(stale.url.get().unwrap());
     // This send opens the connection on which the next send waits for the paused master.
-    _ = RUNTIME.block_on(client.to("before").send(&Message::text("order")));
+    _ = RUNTIME.block_on(client.to("before").send(&Message::from_text("order")));
     assert_eq!(advertised_inactivity_millis(stale.url.get().unwrap()), 1_500, "half of the lease");
     let proxies = [(); 2].map(|()| RUNTIME.block_on(FaultProxy::with_target(BrokerAddress::default())));
     proxies[0].set_target(stale.url.get().unwrap());
     let failover =
         template(&format!("failover:({},{})?maxReconnectDelay=50", proxies[0].url(), proxies[1].url()));
-    RUNTIME.block_on(failover.to("before").send(&Message::text("order"))).unwrap();
+    RUNTIME.block_on(failover.to("before").send(&Message::from_text("order"))).unwrap();
     stale.signal(Signal::SIGSTOP);
-    let moved_send = RUNTIME.spawn(async move { failover.to("moved").send(&Message::text("order")).await });
-    let late_send = RUNTIME.spawn(async move { client.to("after").send(&Message::text("order")).await });
+    let moved_send =
+        RUNTIME.spawn(async move { failover.to("moved").send(&Message::from_text("order")).await });
+    let late_send = RUNTIME.spawn(async move { client.to("after").send(&Message::from_text("order")).await });
     cluster.wait_for_progress();
     stale.signal(Signal::SIGCONT);
     wait_until(|| stale.process.try_wait().unwrap().is_some());
@@ -167,7 +168,7 @@ async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::R
         (!oracle.is_draining).then_some(oracle.last_sent)
     };
     while let Some(number) = next() {
-        template.to("orders").send(&Message::text(number.to_string())).await?;
+        template.to("orders").send(&Message::from_text(number.to_string())).await?;
         oracle.lock().unwrap().confirmed.insert(number);
     }
     Ok(())

@@ -124,7 +124,7 @@ fn write_journal(directory: &Path) {
             stored: StoredId(id),
             recipients: [Addressee::queue(filler.clone())].into(),
             reason: EnqueueReason::Sent,
-            message: Arc::new(Message::bytes(vec![0; 60_000])),
+            message: Arc::new(Message::from_bytes(vec![0; 60_000])),
             delivery_time: None,
             transaction: None,
         }]);

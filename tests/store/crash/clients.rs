@@ -292,7 +292,7 @@ impl Harness {
         client.sequence += 1;
         let id = MessageId { producer: Arc::clone(&client.identity), sequence: client.sequence };
         let (producer, connection) = (client.producer, client.connection);
-        let mut message = Message::bytes(body(&id, spec.size));
+        let mut message = Message::from_bytes(body(&id, spec.size));
         selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));
         // Forwarding rules must give the same guarantees as the composite that they stand for.
         let is_forwarded = to.is_composite() && id.sequence % 2 == 1;

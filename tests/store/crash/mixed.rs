@@ -427,7 +427,7 @@ impl History {
     }
 
     fn message(&mut self, number: usize, sent: &Sent, max_bytes: u64) -> Message {
-        let mut message = Message::text("x".repeat(self.random.between(1, max_bytes) as usize));
+        let mut message = Message::from_text("x".repeat(self.random.between(1, max_bytes) as usize));
         message.set_property("color", sent.color.to_owned()).unwrap();
         let headers = message.headers_mut();
         headers.destination = Some(sent.route.0.parse().unwrap());

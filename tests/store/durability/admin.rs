@@ -183,7 +183,7 @@ async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
     let broker = env.start();
     let session = broker.session(Client).await;
     let low = SendOptions::default().with_priority(Priority::new(1).unwrap());
-    session.send(&queue("q"), &Message::text("low"), &low).await.unwrap();
+    session.send(&queue("q"), &Message::from_text("low"), &low).await.unwrap();
     session.close().await.unwrap();
     env.clock.advance(MINUTE);
     broker.send(&queue("q"), 1..=100).await;

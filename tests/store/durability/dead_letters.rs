@@ -37,7 +37,7 @@ async fn dead_letter_keeps_its_original_destination_and_latest_cause_across_rest
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let mut env = TestEnv::simulated();
         let mut broker = env.start();
-        let mut message = Message::text("m1");
+        let mut message = Message::from_text("m1");
         message.set_property("kept", "yes").unwrap();
         let session = broker.session(Auto).await;
         let id = session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap();
@@ -78,7 +78,7 @@ async fn expired_message_is_dead_lettered_once_across_restarts() {
         let broker = env.start();
         let options = SendOptions::default().with_time_to_live(Duration::from_secs(1));
         let session = broker.session(Auto).await;
-        or_timeout(session.send(&queue("q"), &Message::text("m1"), &options)).await.unwrap();
+        or_timeout(session.send(&queue("q"), &Message::from_text("m1"), &options)).await.unwrap();
         env.shutdown(broker, shutdown);
         env.clock.advance(Duration::from_secs(2));
         let broker = env.start();

@@ -13,7 +13,7 @@ use crate::durability::support::*;
 
 /// Sends a message whose text is also its duplicate id.
 async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {
-    let mut message = Message::text(id);
+    let mut message = Message::from_text(id);
     message.set_property(DUPLICATE_ID, id)?;
     or_timeout(session.send(&queue(to), &message, &SendOptions::default())).await.map(drop)
 }
@@ -122,7 +122,7 @@ async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a
 async fn repeated_import_with_duplicate_ids_adds_each_message_once_after_a_crash() {
     async fn import(running: &RunningBroker) -> bool {
         let transfer = |sequence: u64| {
-            let mut message = Message::text(format!("m{sequence}"));
+            let mut message = Message::from_text(format!("m{sequence}"));
             message.headers_mut().message_id =
                 Some(corriere_core::MessageId { producer: "ID:source:1:1".into(), sequence });
             (message, Some(Arc::<str>::from(sequence.to_string())))

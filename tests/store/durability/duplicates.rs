@@ -54,7 +54,7 @@ impl Sender {
     }
 
     async fn send(&self, sequence: u64, transaction: Option<&TransactionId>) {
-        self.send_message(Message::text(format!("m{sequence}")), sequence, transaction).await;
+        self.send_message(Message::from_text(format!("m{sequence}")), sequence, transaction).await;
     }
 
     async fn send_message(&self, mut message: Message, sequence: u64, transaction: Option<&TransactionId>) {
@@ -186,7 +186,7 @@ async fn duplicate_ids_belong_to_their_user_after_a_restart() {
     let mut env = TestEnv::simulated();
     let mut broker = env.start();
     for (sequence, user) in (1..).zip(["eve", "alice", "alice", "eve"]) {
-        let mut message = Message::text(user);
+        let mut message = Message::from_text(user);
         message.set_property("JMSXUserID", user).unwrap();
         message.set_property("_AMQ_DUPL_ID", "order-17").unwrap();
         Sender::connect(&broker).await.send_message(message, sequence, None).await;

@@ -19,7 +19,7 @@ fn inject_fault(env: &TestEnv, operation: Operation, nth: u64) {
 async fn send_until_error(broker: &RunningBroker) -> (usize, Option<Error>) {
     let session = broker.session(Auto).await;
     for number in 1..=SENDS {
-        let message = Message::text(format!("m{number}"));
+        let message = Message::from_text(format!("m{number}"));
         if let Err(error) = or_timeout(session.send(&queue("q"), &message, &SendOptions::default())).await {
             or_timeout(session.close()).await.unwrap();
             return (number - 1, Some(error));
@@ -76,7 +76,7 @@ async fn assert_rejects_sends(broker: &RunningBroker) {
         return;
     };
     let Ok(session) = connection.create_session(Auto).await else { return };
-    session.send(&queue("q"), &Message::text("more"), &SendOptions::default()).await.unwrap_err();
+    session.send(&queue("q"), &Message::from_text("more"), &SendOptions::default()).await.unwrap_err();
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn transaction_is_atomic_under_io_error() {
                 }
                 let mut sent = Ok(());
                 for _ in 0..3 {
-                    let message = Message::text("m");
+                    let message = Message::from_text("m");
                     let send = or_timeout(session.send(&out, &message, &defaults)).await;
                     sent = sent.and(send.map(drop));
                 }
@@ -170,7 +170,7 @@ async fn broker_stops_without_losing_stored_messages_if_the_journal_panics() {
         let session = broker.session(Auto).await;
         env.sim_fs().panic_on(operation);
         let sent =
-            or_timeout(session.send(&queue("q"), &Message::text("last"), &SendOptions::default())).await;
+            or_timeout(session.send(&queue("q"), &Message::from_text("last"), &SendOptions::default())).await;
         let failure = or_timeout(broker.broker.failed()).await.to_string();
         assert!(failure.contains("injected panic"), "{failure}");
         broker.broker.stop();

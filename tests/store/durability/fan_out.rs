@@ -16,7 +16,7 @@ const BODY_BYTES: [usize; 3] = [10, 60_000, 100_000];
 async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), Error> {
     for session in sessions {
         for bytes in BODY_BYTES {
-            let message = Message::text("x".repeat(bytes));
+            let message = Message::from_text("x".repeat(bytes));
             session.send(&queue("a,b,topic://VirtualTopic.t"), &message, &SendOptions::default()).await?;
             if session.mode() == Transacted {
                 session.commit().await?;
@@ -83,7 +83,7 @@ async fn publish(broker: &RunningBroker, queues: &[Destination], mode: DeliveryM
     let (session, topic) = (broker.session(Auto).await, Destination::topic("VirtualTopic.t").unwrap());
     let options = SendOptions::default().with_delivery_mode(mode);
     let sent: Vec<_> =
-        (0..=20).map(|it| Message::bytes(vec![it; if it < 20 { MIB } else { 6 * MIB }])).collect();
+        (0..=20).map(|it| Message::from_bytes(vec![it; if it < 20 { MIB } else { 6 * MIB }])).collect();
     for message in &sent {
         or_timeout(session.send(&topic, message, &options)).await.unwrap();
     }
@@ -151,7 +151,7 @@ async fn recipients_that_do_not_fit_in_one_record_all_receive_the_message() {
     }
     broker.send(&Destination::topic("VirtualTopic.t").unwrap(), 1..=1).await;
     let broker = env.restart(broker, Shutdown::Kill);
-    consume_at_once(&broker, &queues, &[Message::text("m1")]).await;
+    consume_at_once(&broker, &queues, &[Message::from_text("m1")]).await;
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn selector_aware_queue_remembers_its_selectors_after_a_restart() {
     let broker = env.restart(broker, Shutdown::Kill);
     let (session, topic) = (broker.session(Auto).await, Destination::topic("events").unwrap());
     for color in ["red", "blue", "grey"] {
-        let mut message = Message::text("x");
+        let mut message = Message::from_text("x");
         message.set_property("color", color).unwrap();
         session.send(&topic, &message, &SendOptions::default()).await.unwrap();
     }

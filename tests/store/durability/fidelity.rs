@@ -19,15 +19,15 @@ fn bodies() -> Vec<Message> {
     vec![
         Message::new(Body::Empty),
         Message::new(Body::Text(None)),
-        Message::text(""),
-        Message::text("名前 \u{1F980}\0"),
-        Message::bytes(Vec::new()),
-        Message::bytes(vec![7; 100_000]),
-        Message::map(MapBody::default()),
-        Message::map(map),
-        Message::stream(StreamBody::default()),
-        Message::stream(stream),
-        Message::object(vec![1, 2, 3], "application/json", "Order"),
+        Message::from_text(""),
+        Message::from_text("名前 \u{1F980}\0"),
+        Message::from_bytes(Vec::new()),
+        Message::from_bytes(vec![7; 100_000]),
+        Message::from_map(MapBody::default()),
+        Message::from_map(map),
+        Message::from_stream(StreamBody::default()),
+        Message::from_stream(stream),
+        Message::from_object(vec![1, 2, 3], "application/json", "Order"),
     ]
 }
 

@@ -16,7 +16,7 @@ const MIB: u64 = 1 << 20;
 const PRODUCERS: usize = 8;
 
 fn small(name: &str) -> Message {
-    Message::text(format!("{name:.<50}"))
+    Message::from_text(format!("{name:.<50}"))
 }
 
 fn name(message: &Message) -> String {

@@ -22,7 +22,7 @@ fn small_store() -> TestEnv {
 }
 
 fn eight_kilobytes(name: &str) -> Message {
-    Message::text(format!("{name}.{}", "x".repeat(8_000)))
+    Message::from_text(format!("{name}.{}", "x".repeat(8_000)))
 }
 
 /// Sends a message, advancing the clock while the send is blocked.
@@ -124,7 +124,7 @@ async fn in_flight_sends_stay_in_order_when_the_store_fills_up() {
     let session = broker.session(Auto).await;
     let send = |name: &String| {
         let (session, q) = (session.clone(), q.clone());
-        let message = Message::text(format!("{name}.{}", "x".repeat(3_000)));
+        let message = Message::from_text(format!("{name}.{}", "x".repeat(3_000)));
         Box::pin(async move { session.send(&q, &message, &SendOptions::default()).await })
     };
     let mut sends = Vec::new();
@@ -225,7 +225,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error:?}");
     assert_eq!(broker.counts(&to).enqueued, 0);
     assert_eq!(text(next(&consumer).await.message()), "taken", "the input should be redelivered");
-    or_timeout(session.send(&to, &Message::text("m1.small"), &SendOptions::default())).await.unwrap();
+    or_timeout(session.send(&to, &Message::from_text("m1.small"), &SendOptions::default())).await.unwrap();
     or_timeout(session.commit()).await.unwrap();
     assert_eq!((drain(&broker, &from).await, drain(&broker, &to).await), (vec![], names(1)));
     broker.stop();
@@ -267,7 +267,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
     let broker = env.start();
     let session = broker.session(Auto).await;
     for name in names(45) {
-        let message = Message::text(format!("{name}.{}", "x".repeat(1_000)));
+        let message = Message::from_text(format!("{name}.{}", "x".repeat(1_000)));
         or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
     }
     let handle = broker.broker.queue("q").unwrap();

@@ -20,7 +20,7 @@ fn body(size: usize) -> Message {
         block[0] = block[0].wrapping_add(index as u8);
     }
     let checksum = checksum(&bytes);
-    let mut message = Message::bytes(bytes);
+    let mut message = Message::from_bytes(bytes);
     message.set_property("checksum", checksum).unwrap();
     message
 }

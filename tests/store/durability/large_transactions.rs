@@ -40,7 +40,7 @@ fn body(number: u32) -> String {
 
 async fn send_all(broker: &RunningBroker, session: &Session, to: &Destination, options: &SendOptions) {
     for number in 0..COUNT {
-        let mut message = Message::text(body(number));
+        let mut message = Message::from_text(body(number));
         message.set_property("parity", i64::from(number % 2)).unwrap();
         or_timeout(session.send(to, &message, options)).await.unwrap();
         assert!(broker.broker.memory_used() <= 2 * MEMORY_LIMIT_BYTES);
@@ -189,7 +189,7 @@ async fn transaction_can_receive_more_than_memory_without_blocking_producers() {
         let (broker, q) = (env.start(), queue("q"));
         let (producer, session) = (broker.session(Auto).await, broker.session(Transacted).await);
         let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
-        let message = |number: u8| Message::bytes(vec![number; MIB / 2]);
+        let message = |number: u8| Message::from_bytes(vec![number; MIB / 2]);
         for number in 0..40 {
             or_timeout(producer.send(&q, &message(number), &mode(delivery_mode))).await.unwrap();
             next(&consumer).await;

@@ -21,7 +21,7 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
         send_text(&sender, q, "m").await;
     }
     let options = SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
-    or_timeout(sender.send(&queue("other"), &Message::text("not kept"), &options)).await.unwrap();
+    or_timeout(sender.send(&queue("other"), &Message::from_text("not kept"), &options)).await.unwrap();
     let session = broker.session(Transacted).await;
     for _ in 0..2 {
         send_text(&session, q, "m").await;

@@ -19,7 +19,7 @@ async fn long_backlog_stays_within_memory_limit_and_drains_in_order() {
     let broker = env.start();
     let session = broker.session(Transacted).await;
     for number in 0..count {
-        let message = Message::text(format!("m{number}"));
+        let message = Message::from_text(format!("m{number}"));
         or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
         if number % 500 == 499 || number + 1 == count {
             or_timeout(session.commit()).await.unwrap();

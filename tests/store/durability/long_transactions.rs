@@ -74,7 +74,7 @@ async fn transaction_spanning_segments_survives_restart() {
         let broker = env.start();
         let session = broker.session(Transacted).await;
         for number in 1..=60 {
-            let message = Message::text(format!("m{number}.{}", "x".repeat(2_000)));
+            let message = Message::from_text(format!("m{number}.{}", "x".repeat(2_000)));
             or_timeout(session.send(&q, &message, &SendOptions::default())).await.unwrap();
         }
         or_timeout(session.commit()).await.unwrap();

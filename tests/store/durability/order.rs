@@ -37,7 +37,7 @@ async fn priority_order_is_preserved_across_restarts() {
         for number in 0..60 {
             let priority = u8::try_from(priority_of(number)).unwrap();
             let options = SendOptions::default().with_priority(Priority::new(priority).unwrap());
-            or_timeout(session.send(&q, &Message::text(format!("m{number}")), &options)).await.unwrap();
+            or_timeout(session.send(&q, &Message::from_text(format!("m{number}")), &options)).await.unwrap();
             expected.push(number);
         }
         expected.sort_by_key(|number| (9 - priority_of(*number), *number));
@@ -112,7 +112,7 @@ async fn restart_drops_only_non_persistent_messages() {
         SendOptions::default().with_delivery_mode(corriere_core::DeliveryMode::NonPersistent);
     for number in 1..=4 {
         send_text(&session, &q, &format!("m{number}")).await;
-        or_timeout(session.send(&q, &Message::text("not kept"), &non_persistent)).await.unwrap();
+        or_timeout(session.send(&q, &Message::from_text("not kept"), &non_persistent)).await.unwrap();
     }
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(broker.drain(&q).await, first_deliveries(1..=4));

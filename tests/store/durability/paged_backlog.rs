@@ -25,7 +25,7 @@ async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
     let broker = env.start();
     let session = broker.session(Transacted).await;
     for n in 0..COUNT {
-        let mut message = Message::text("x".repeat(500));
+        let mut message = Message::from_text("x".repeat(500));
         message.set_property("n", n).unwrap();
         let options = SendOptions::default()
             .with_priority(Priority::new(priority(n)).ok())

@@ -15,7 +15,7 @@ fn last_value(pattern: DestinationPattern) -> DestinationPolicy {
 }
 
 async fn send_value(session: &Session, to: &Destination, key: i32, number: i32) {
-    let mut message = Message::text(format!("m{number}"));
+    let mut message = Message::from_text(format!("m{number}"));
     message.set_property("key", key).unwrap();
     or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
 }
@@ -74,7 +74,7 @@ async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
     let broker = env.start();
     let (session, options) = (broker.session(Auto).await, SendOptions::default().with_time_to_live(MINUTE));
     for name in ["orders", "payments", "retried"] {
-        session.send(&queue(name), &Message::text(name), &options).await.unwrap();
+        session.send(&queue(name), &Message::from_text(name), &options).await.unwrap();
     }
     let advance_until_only = async |expected: &[&str]| {
         env.clock.advance(MINUTE);

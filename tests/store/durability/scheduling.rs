@@ -159,7 +159,7 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
     let config = BrokerConfig { memory_limit: 64 * 1024, ..broker_config() };
     let in_memory = RunningBroker(TestBroker::crashable(config, Arc::new(MemoryStore), env.clock.clone()));
     for broker in [in_memory, env.start()] {
-        let (session, message) = (broker.session(Auto).await, Message::text("x".repeat(10_000)));
+        let (session, message) = (broker.session(Auto).await, Message::from_text("x".repeat(10_000)));
         let options = SendOptions::default().with_delivery_delay(SECOND).with_timeout(Duration::ZERO);
         let mut count = 0;
         let error = loop {

@@ -16,7 +16,7 @@ const SHUTDOWNS: [Shutdown; 3] = [Shutdown::Stop, Shutdown::Kill, Shutdown::Powe
 async fn send_grouped(broker: &RunningBroker, to: &Destination, texts: &[&str]) {
     let session = broker.session(Auto).await;
     for text in texts {
-        let mut message = Message::text(*text);
+        let mut message = Message::from_text(*text);
         message.set_property("JMSXGroupID", &text[..1]).unwrap();
         or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap();
     }

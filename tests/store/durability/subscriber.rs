@@ -109,7 +109,7 @@ impl Client {
 
     pub(crate) fn message(&self, text: String) -> Arc<Message> {
         let sequence = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut message = Message::text(text);
+        let mut message = Message::from_text(text);
         message.headers_mut().destination = Some(prices());
         message.headers_mut().message_id = Some(MessageId { producer: Arc::clone(&self.identity), sequence });
         Arc::new(message)

@@ -30,7 +30,7 @@ async fn unsubscribe_is_durable_and_frees_disk_space() {
         drop(session.create_durable_consumer(&news, "weekly").await.unwrap());
         let (body, options) = (vec![7; 50_000], SendOptions::default());
         for _ in 0..40 {
-            or_timeout(session.send(&news, &Message::bytes(body.clone()), &options)).await.unwrap();
+            or_timeout(session.send(&news, &Message::from_bytes(body.clone()), &options)).await.unwrap();
         }
         // 2 MB, in segments of 256 KiB.
         assert!(env.segments().len() >= 8, "{:?}", env.segments());

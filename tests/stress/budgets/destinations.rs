@@ -38,7 +38,7 @@ async fn bytes_per_destination(kind: DestinationKind) -> usize {
             for number in first..first + PER_TRANSACTION {
                 let destination = Destination::parse(&format!("tenant.{round}.{number}"), kind).unwrap();
                 consumers.push(session.create_consumer(&destination).await.unwrap());
-                let mut message = Message::text("m");
+                let mut message = Message::from_text("m");
                 message.set_property("JMSXGroupID", "group").unwrap();
                 session.send(&destination, &message, &SendOptions::default()).await.unwrap();
             }

@@ -114,7 +114,7 @@ impl Sender<'_> {
         let Self { chaos, session, link, producer } = self;
         let name = chaos.oracle.register_send(*producer, link, spec);
         let size = if random.one_in(40) { 16 << 10 } else { random.between(0, 300) as usize };
-        let message = Message::text(format!("{} {} {}", name.producer, name.number, "x".repeat(size)));
+        let message = Message::from_text(format!("{} {} {}", name.producer, name.number, "x".repeat(size)));
         let mode = if spec.is_persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
         let options = SendOptions::default().with_delivery_mode(mode);
         let outcome = session.send(chaos.destination(spec.to), &message, &options).await.map(drop);

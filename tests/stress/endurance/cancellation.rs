@@ -83,7 +83,7 @@ fn key_of(message: &Message) -> MessageKey {
 }
 
 fn message(key: MessageKey) -> Message {
-    Message::text(format!("{} {}", key.0, key.1))
+    Message::from_text(format!("{} {}", key.0, key.1))
 }
 
 /// The context of one producer or consumer task.

@@ -70,7 +70,7 @@ async fn produce(number: u64, connection: Connection, q: Destination) {
     let options = SendOptions::default().with_delivery_mode(delivery_mode);
     let producer = session.create_producer(Some(&q)).await.unwrap().with_options(options);
     for message in 1..=MESSAGES {
-        producer.send(&Message::text(format!("{number} {message}"))).await.unwrap();
+        producer.send(&Message::from_text(format!("{number} {message}"))).await.unwrap();
         if session.is_transacted() && (message % 7 == 0 || message == MESSAGES) {
             session.commit().await.unwrap();
         }
@@ -146,7 +146,7 @@ async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limi
         let q = q.clone();
         tasks.spawn(async move {
             for size in [0, LARGE_BODY_BYTES, 1, 0] {
-                let message = Message::bytes(vec![sender; size]);
+                let message = Message::from_bytes(vec![sender; size]);
                 session.send(&q, &message, &SendOptions::default()).await.unwrap();
             }
         });

@@ -23,7 +23,7 @@ async fn assert_transaction_is_atomic(messages: u64) {
     let session = connection.create_session(Transacted).await.unwrap();
     let options = SendOptions::default();
     for number in 0..messages {
-        session.send(&q, &Message::text(number.to_string()), &options).await.unwrap();
+        session.send(&q, &Message::from_text(number.to_string()), &options).await.unwrap();
     }
     assert_eq!(broker.counts(&q).unwrap_or_default().enqueued, 0);
     or_timeout(session.commit()).await.unwrap();
@@ -36,7 +36,7 @@ async fn assert_transaction_is_atomic(messages: u64) {
             assert_eq!(delivery.as_text().unwrap(), Some(number.to_string().as_str()));
             assert_eq!(delivery.delivery_count(), if commits { 2 } else { 1 });
         }
-        session.send(&out, &Message::text("all of it"), &options).await.unwrap();
+        session.send(&out, &Message::from_text("all of it"), &options).await.unwrap();
         if commits {
             or_timeout(session.commit()).await.unwrap();
         } else {

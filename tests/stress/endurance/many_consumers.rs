@@ -16,7 +16,7 @@ async fn one_connection_supports_ten_thousand_consumers() {
     for number in 0..COUNT {
         let q = Destination::queue(&format!("q{number}")).unwrap();
         let consumer = session.create_consumer(&q).await.unwrap();
-        sender.send(&q, &Message::text(number.to_string()), &SendOptions::default()).await.unwrap();
+        sender.send(&q, &Message::from_text(number.to_string()), &SendOptions::default()).await.unwrap();
         consumers.push((q, consumer));
     }
     for (number, (_, consumer)) in consumers.iter().enumerate() {
@@ -24,7 +24,7 @@ async fn one_connection_supports_ten_thousand_consumers() {
         assert_eq!(delivery.as_text().unwrap(), Some(number.to_string().as_str()));
     }
     for (q, _) in &consumers {
-        sender.send(q, &Message::text("left behind"), &SendOptions::default()).await.unwrap();
+        sender.send(q, &Message::from_text("left behind"), &SendOptions::default()).await.unwrap();
     }
     or_timeout(connection.close()).await.unwrap();
     for (q, _) in &consumers {
@@ -45,7 +45,7 @@ async fn ten_thousand_consumers_share_one_queue() {
         consumers.push(session.create_consumer_with_prefetch(&q, 1).await.unwrap());
     }
     for _ in 0..COUNT {
-        session.send(&q, &Message::text("m"), &SendOptions::default()).await.unwrap();
+        session.send(&q, &Message::from_text("m"), &SendOptions::default()).await.unwrap();
     }
     for consumer in &consumers {
         assert!(
@@ -64,7 +64,7 @@ async fn closing_a_consumer_requeues_prefetched_messages_in_order_and_keeps_deli
     let q = Destination::queue("q").unwrap();
     let sender = connect(&broker).await.create_session(Auto).await.unwrap();
     for number in 0..COUNT {
-        sender.send(&q, &Message::text(number.to_string()), &SendOptions::default()).await.unwrap();
+        sender.send(&q, &Message::from_text(number.to_string()), &SendOptions::default()).await.unwrap();
     }
     let mut settled = 0;
     for round in 0..30 {

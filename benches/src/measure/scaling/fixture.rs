@@ -116,7 +116,7 @@ pub(super) fn other_queue(number: u32) -> Result<Destination> {
 }
 
 pub(super) fn payload() -> Message {
-    Message::text("x".repeat(PAYLOAD_BYTES))
+    Message::from_text("x".repeat(PAYLOAD_BYTES))
 }
 
 /// Sends a request to the admin API at `url`, and returns the response with its headers. A `null` body is omitted.

@@ -15,7 +15,8 @@ use corriere_config::reader::TableReader;
 use corriere_config::table::Table;
 use corriere_config::{ExplicitKeys, Named, Preset, Setting};
 
-/// The embedded broker. It is started if this table is present, or if no connection factory is defined.
+/// The embedded broker. It is started if no connection factory is defined, if one has its `vm://` URL, or if `listen`,
+/// `bridges` or `admin` is set.
 #[derive(Clone, Debug, PartialEq, Table)]
 #[table(name = "broker", default, finish)]
 #[non_exhaustive]
@@ -88,7 +89,8 @@ pub struct EmbeddedBrokerConfig {
     /// The time zone in which the broker evaluates cron expressions. ActiveMQ uses the system's zone.
     #[key(default = "UTC", expects = "\"UTC\", \"system\" or a time zone such as \"Europe/Rome\"")]
     pub scheduler_time_zone: Setting<String>,
-    /// The default redelivery policy for failed messages. Options in a connection factory's URL override it.
+    /// The default redelivery policy for this broker's consumers. A listener's `redelivery` and the options in a
+    /// connection factory's URL override it, and also work with other brokers.
     #[key(equivalent = "`redeliveryPolicy`")]
     pub redelivery: RedeliveryPolicy,
     /// Named policies that override broker settings for matching queues or topics. Only the most specific match

@@ -14,7 +14,7 @@ mod store;
 
 use corriere_config::reader::TableReader;
 use corriere_config::table::Table;
-use corriere_config::{Configuration, EffectiveConfig, ExternalTable, LocalProvider, schema};
+use corriere_config::{Configuration, EffectiveConfig, ExternalTable, KeyAdvice, LocalProvider, schema};
 
 pub use self::bridges::{BridgeConfig, BridgeDirection};
 pub use self::broker::EmbeddedBrokerConfig;
@@ -27,7 +27,8 @@ pub use self::replication::ReplicationConfig;
 pub use self::routing::{ForwardConfig, VirtualTopicConfig};
 pub use self::store::StoreConfig;
 
-inventory::submit! { ExternalTable { read, list, advice } }
+inventory::submit! { ExternalTable { read, list } }
+inventory::submit! { KeyAdvice(advice) }
 
 impl EmbeddedBrokerConfig {
     /// Returns the `[broker]` table of `configuration`, if it has one.

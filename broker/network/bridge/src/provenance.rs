@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn only_a_repeated_transfer_to_the_same_queue_has_the_same_id() {
         let id = |sequence, user: &str, destination: &str| {
-            let mut message = Message::text("order");
+            let mut message = Message::from_text("order");
             message.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
             message.headers_mut().destination = Some(destination.parse().unwrap());
             message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn message_for_subscribers_on_activemq_has_its_own_type_on_the_next_broker() {
         for own_type in [None, Some(Arc::from("order"))] {
-            let mut message = Message::text("order");
+            let mut message = Message::from_text("order");
             message.headers_mut().message_type.clone_from(&own_type);
             assert_eq!(restrict_to_subscribers(&mut message, false), own_type.is_none());
             assert_eq!(forwarded(&message, "a", true, true).headers().message_type, own_type);
@@ -235,7 +235,7 @@ mod tests {
         // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
         let sends = [first.clone(), first.clone(), first.clone(), first.for_resend(1)];
         for (sequence, id) in (1_u64..).zip(sends) {
-            let mut message = Message::text("order");
+            let mut message = Message::from_text("order");
             message.headers_mut().message_id = Some(id);
             message.headers_mut().message_type = Some("order".into());
             let is_topic = sequence > 1;
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn dead_letters_from_different_queues_get_different_deduplication_ids() {
         let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
-            let mut letter = Message::text("order");
+            let mut letter = Message::from_text("order");
             letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });
             letter.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", queue.into());
             forwarded(&letter, "a", false, true).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
@@ -266,7 +266,7 @@ mod tests {
     fn publications_differ_by_send_and_sender_but_not_by_preserved_id() {
         let [first, next_send, other_user] =
             [(1, "alice"), (2, "alice"), (1, "bob")].map(|(sequence, user)| {
-                let mut message = Message::text("order");
+                let mut message = Message::from_text("order");
                 message.headers_mut().message_id =
                     Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
                 message.headers_mut().preserved_id = Some("ID:constant".into());

@@ -88,7 +88,7 @@ impl Node {
 
     async fn publish(&self, topic: &str, numbers: Range<usize>) {
         for number in numbers {
-            self.send(&format!("topic://{topic}"), &Message::text(number.to_string())).await;
+            self.send(&format!("topic://{topic}"), &Message::from_text(number.to_string())).await;
         }
     }
 
@@ -102,7 +102,7 @@ impl Node {
     async fn sync_with(&self, other: &Self) {
         let name = format!("sync.{}", corriere_core::ConnectionId::unique().as_str().replace(':', "-"));
         let consumer = other.consumer(&name).await;
-        self.send(&name, &Message::text("sync")).await;
+        self.send(&name, &Message::from_text("sync")).await;
         next(&consumer).await;
     }
 }
@@ -218,8 +218,11 @@ async fn wait_until(condition: impl Fn() -> bool) {
 async fn forwarded_message_returns_to_the_source_broker_when_the_remote_consumer_closes() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let _bridges = connect(&[(&a, &b)], 1);
-    let id =
-        a.session.send(&destination("work"), &Message::text("job"), &SendOptions::default()).await.unwrap();
+    let id = a
+        .session
+        .send(&destination("work"), &Message::from_text("job"), &SendOptions::default())
+        .await
+        .unwrap();
     a.sync_with(&b).await;
     assert_eq!(b.pending("work"), 0, "there is no demand yet");
 
@@ -236,8 +239,11 @@ async fn forwarded_message_returns_to_the_source_broker_when_the_remote_consumer
 async fn message_keeps_its_id_and_is_delivered_each_time_it_returns_to_a_broker() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let _bridges = connect(&[(&a, &b)], 1);
-    let id =
-        a.session.send(&destination("work"), &Message::text("job"), &SendOptions::default()).await.unwrap();
+    let id = a
+        .session
+        .send(&destination("work"), &Message::from_text("job"), &SendOptions::default())
+        .await
+        .unwrap();
     for (from, to) in [(&a, &b), (&b, &a), (&a, &b)] {
         let selector = format!("JMSMessageID = '{id}'");
         let session = to.session.connection().create_session(AcknowledgeMode::Client).await.unwrap();
@@ -253,7 +259,7 @@ async fn remote_consumer_receives_matching_messages_only_within_the_hop_limit() 
     let (a, b, c, d) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"), Node::start("d"));
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &d)], 2);
     for region in ["us", "eu"] {
-        a.send("work", Message::text(region).set_property("region", region).unwrap()).await;
+        a.send("work", Message::from_text(region).set_property("region", region).unwrap()).await;
     }
     let _too_far = d.consumer("work").await;
     b.sync_with(&d).await;
@@ -278,7 +284,7 @@ async fn each_subscriber_in_a_ring_receives_a_topic_message_once() {
         for (from, to) in [(&a, &b), (&a, &c), (&b, &c), (&c, &b), (&b, &a), (&c, &a)] {
             from.sync_with(to).await;
         }
-        a.send("topic://prices.tea", &Message::text(round)).await;
+        a.send("topic://prices.tea", &Message::from_text(round)).await;
         for subscriber in &subscribers {
             assert_eq!(text(&next(subscriber).await), round);
         }
@@ -299,7 +305,7 @@ async fn bridge_destination_filters_also_apply_to_wildcard_consumers() {
         let consumer = b.consumer(&format!("{scheme}://{wildcard}")).await;
         a.sync_with(&b).await;
         for name in ["other", "shop.secret", "shop.public.news"] {
-            a.send(&format!("{scheme}://{name}"), &Message::text(name)).await;
+            a.send(&format!("{scheme}://{name}"), &Message::from_text(name)).await;
         }
         assert_eq!(text(&next(&consumer).await), "shop.public.news");
     }
@@ -315,7 +321,7 @@ async fn cyclic_static_routes_forward_a_message_only_once() {
         ..BridgeOptions::default()
     };
     let _bridges = [a.bridge_to(&b, &options), b.bridge_to(&a, &options)];
-    a.send("work", &Message::text("job")).await;
+    a.send("work", &Message::from_text("job")).await;
     wait_until(|| b.pending("work") == 1).await;
     b.sync_with(&a).await;
     let forwarded = next(&b.consumer("work").await).await;
@@ -336,7 +342,7 @@ async fn bridge_keeps_messages_for_a_statically_included_topic_while_its_peer_is
     let unreachable = Peer::new("b", ConnectionFactory::from_url("vm://missing").unwrap()).unwrap();
     let bridge = Bridge::start(a.peer.clone(), unreachable, options.clone());
     wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains("missing"))).await;
-    a.send("topic://audit.login", &Message::text("kept")).await;
+    a.send("topic://audit.login", &Message::from_text("kept")).await;
     bridge.stop().await;
 
     let subscriber = b.consumer("topic://audit.login").await;
@@ -352,7 +358,7 @@ async fn bridge_retries_a_message_if_the_target_broker_is_full() {
     let _bridge = a.bridge_to(&b, &BridgeOptions::default());
     let consumer = b.consumer("work").await;
     for _ in 0..4 {
-        a.send("work", &Message::bytes(vec![0; 400 << 10])).await;
+        a.send("work", &Message::from_bytes(vec![0; 400 << 10])).await;
     }
     a.sync_with(&b).await;
     assert!(b.pending("work") < 4 && a.pending("work") > 0);
@@ -368,7 +374,7 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
     let options = BridgeOptions { max_hops: 2, ..BridgeOptions::default() };
     let _bridges = [a.bridge_to(&b, &options), b.bridge_to(&c, &options)];
     let (replies, mut request) =
-        (a.session.create_temporary_queue().await.unwrap(), Message::text("question"));
+        (a.session.create_temporary_queue().await.unwrap(), Message::from_text("question"));
     request.headers_mut().reply_to = Some(Destination::clone(&replies));
     let id = a.session.send(&destination("quotes"), &request, &SendOptions::default()).await.unwrap();
 
@@ -377,7 +383,7 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
     assert_eq!(request.original_id(), Some(id.to_string()));
     assert_eq!(request.headers().jms_message_id(), Some(id.to_string()));
     let reply_to = request.headers().reply_to.as_ref().unwrap();
-    c.session.send(reply_to, &Message::text("answer"), &SendOptions::default()).await.unwrap();
+    c.session.send(reply_to, &Message::from_text("answer"), &SendOptions::default()).await.unwrap();
     assert_eq!(text(&next(&a.session.create_consumer(&replies).await.unwrap()).await), "answer");
 }
 
@@ -425,7 +431,7 @@ async fn expect_one_copy_each(
         let consumers = [b.consumer(topic).await, b.consumer(queue).await];
         for round in ["first", "second"] {
             a.sync_with(&b).await;
-            a.send(topic, &Message::text(round)).await;
+            a.send(topic, &Message::from_text(round)).await;
             for consumer in &consumers {
                 assert_eq!(text(&next(consumer).await), round, "{options:?}");
             }
@@ -440,7 +446,7 @@ async fn rejected_messages_are_dead_lettered_instead_of_blocking_a_wildcard_rout
     let _bridge = a.bridge_to(&b, &BridgeOptions { prefetch: 1, ..BridgeOptions::default() });
     let consumer = b.consumer("shop.>").await;
     for name in ["shop.denied", "shop.denied", "shop.allowed"] {
-        a.send(name, &Message::text(name)).await;
+        a.send(name, &Message::from_text(name)).await;
     }
     assert_eq!(text(&next(&consumer).await), "shop.allowed");
     wait_until(|| a.pending("DLQ.shop.denied") == 2).await;
@@ -453,7 +459,7 @@ async fn bridge_reports_a_permission_error_and_resumes_when_access_is_granted() 
         DENIED.lock().push(destination("payroll"));
         let bridge = source.bridge_to(target, &BridgeOptions::default());
         let consumer = target.consumer("payroll").await;
-        source.send("payroll", &Message::text(expected)).await;
+        source.send("payroll", &Message::from_text(expected)).await;
         wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains(expected))).await;
 
         DENIED.lock().retain(|it| *it != destination("payroll"));
@@ -649,14 +655,14 @@ async fn message_that_alone_fails_with_an_unknown_error_is_reported_and_then_dea
     let (a, b) = (Node::start("a").await, Node::start("b").await.guarded());
     let bridge = a.bridge_to(&b, &BridgeOptions::default());
     let consumer = b.consumer("work").await;
-    a.send("work", &Message::text(INDIGESTIBLE)).await;
+    a.send("work", &Message::from_text(INDIGESTIBLE)).await;
     wait_until(|| not_forwarded(&bridge, "retried") > 20).await;
     assert!(bridge.status().problem().is_some_and(|problem| problem.contains("PluginException")));
     assert_eq!(a.pending("work"), 1, "the fault may lie with the target");
 
     for _ in 0..20 {
         let retried = not_forwarded(&bridge, "retried");
-        a.send("work", &Message::text("fine")).await;
+        a.send("work", &Message::from_text("fine")).await;
         next(&consumer).await;
         wait_until(|| not_forwarded(&bridge, "retried") > retried || a.pending("DLQ.work") == 1).await;
     }

@@ -79,11 +79,12 @@ impl Options {
                 .boxed()
         };
         let mut filter = corriere::observability::log_filter();
+        let warns = filter.would_enable("corriere_container", &tracing::Level::WARN);
         for (quiet, level) in [
             // Raft logs every retry. The replication crate reports the same problems at a limited rate.
             ("openraft", LevelFilter::OFF),
             // The server reports its own start and stop. Operators do not know that it is an application inside.
-            ("corriere_container", filter.default_level().unwrap_or(LevelFilter::OFF).min(LevelFilter::WARN)),
+            ("corriere_container", if warns { LevelFilter::WARN } else { LevelFilter::OFF }),
         ] {
             if !filter.iter().any(|(target, _)| target.starts_with(quiet)) {
                 filter = filter.with_target(quiet, level);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
+use corriere::application::termination_signal;
 use corriere::core::{ConnectionFactory, DeliveryMode, Destination};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
@@ -13,7 +14,6 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::api::Login;
-use crate::signals::stop_signal;
 use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages that have been sent but not yet received.
@@ -64,7 +64,7 @@ impl Options {
         }
         let app = builder.start().await?;
         let template = app.template()?;
-        let signal = stop_signal()?;
+        let signal = termination_signal()?;
         let measured = tokio::select! {
             measured = self.measure(&template, &queue, received) => measured,
             name = signal => Err(anyhow!("interrupted by {name}")),
@@ -93,7 +93,7 @@ impl Options {
         mut received: mpsc::UnboundedReceiver<Message>,
     ) -> Result<(Vec<i64>, Duration)> {
         let mode = if self.non_persistent { DeliveryMode::NonPersistent } else { DeliveryMode::Persistent };
-        let message = Message::bytes(vec![0; self.size as usize]);
+        let message = Message::from_bytes(vec![0; self.size as usize]);
         let (window, start) = (Arc::new(Semaphore::new(WINDOW)), Instant::now());
         let now = move || start.elapsed().as_micros() as i64;
         let mut producers = JoinSet::new();

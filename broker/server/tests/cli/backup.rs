@@ -21,7 +21,7 @@ async fn backup_keeps_the_prepared_branch_that_an_export_reports_as_omitted() {
     let (xid, orders) =
         (Xid { format: 1, global: "a".into(), branch: "x".into() }, Destination::queue("orders"));
     session.start(&xid).await.unwrap();
-    session.send(&orders.unwrap(), &Message::text("prepared"), &SendOptions::default()).await.unwrap();
+    session.send(&orders.unwrap(), &Message::from_text("prepared"), &SendOptions::default()).await.unwrap();
     session.end(&xid).await.unwrap();
     session.prepare(&xid).await.unwrap();
     assert!(server.run("export export.jsonl", 1).contains("1 prepared XA branch(es)"));

@@ -25,7 +25,7 @@ fn send(store: &JournalStore, stored: u64) {
         stored: StoredId(stored),
         recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         reason: EnqueueReason::Sent,
-        message: Arc::new(Message::text("x".repeat(600))),
+        message: Arc::new(Message::from_text("x".repeat(600))),
         transaction: None,
         delivery_time: None,
     };

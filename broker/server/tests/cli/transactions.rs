@@ -19,7 +19,7 @@ async fn manually_resolved_xa_transaction_is_reported_as_a_heuristic_outcome() {
     let (session, orders) = (open(&server).await, Destination::queue("orders").unwrap());
     for xid in [&committed, &discarded] {
         session.start(xid).await.unwrap();
-        session.send(&orders, &Message::text(xid.to_string()), &SendOptions::default()).await.unwrap();
+        session.send(&orders, &Message::from_text(xid.to_string()), &SendOptions::default()).await.unwrap();
         session.end(xid).await.unwrap();
         session.prepare(xid).await.unwrap();
     }

@@ -85,7 +85,7 @@ impl Machine {
                 let is_open = !consumer.is_closed();
                 self.settle_each(key, range, |machine, at| {
                     let policy = &machine.redelivery_policy(key, at);
-                    let reserve_for = (is_open && !policy.non_blocking).then_some(key);
+                    let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
                     machine.requeue_failed(at, &Failure { cause, policy, delay: *delay }, reserve_for);
                 });
                 self.recall_prefetched(key);
@@ -126,7 +126,7 @@ impl Machine {
         self.settle_each(key, number..=number, |machine, at| match failure {
             Some(cause) => {
                 let policy = &machine.redelivery_policy(key, at);
-                let reserve_for = (is_open && !policy.non_blocking).then_some(key);
+                let reserve_for = (is_open && machine.blocks_consumer(at, policy, cause)).then_some(key);
                 machine.requeue_failed(at, &Failure { cause, policy, delay: None }, reserve_for);
             }
             None => {

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::Confirmation;
+use corriere_core::provider::{Cause, CauseKind, Confirmation};
+use corriere_core::redelivery::RetryScope;
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{DeliveryState, Hold, RemoveReason, StoreOperation, StoredId};
 
@@ -10,7 +11,7 @@ use crate::machine::budget::TIMER_COST;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
-use crate::machine::queue::{Backlog, EntryState, Failure};
+use crate::machine::queue::{Backlog, Entry, EntryState, Failure};
 use crate::machine::state::Machine;
 use crate::machine::transfers::RemovedEntry;
 use crate::machine::usage::UsageToken;
@@ -19,6 +20,17 @@ impl Machine {
     /// Returns the redelivery policy for a message that was dispatched to the consumer `key`.
     pub(super) fn redelivery_policy(&self, key: ConsumerKey, at: EntryKey) -> Arc<RedeliveryPolicy> {
         self.clients.consumer(key).expected().and_then(|it| it.policy(at.queue)).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether the consumer of a released message must wait for its redelivery.
+    pub(super) fn blocks_consumer(&self, at: EntryKey, policy: &RedeliveryPolicy, cause: &Cause) -> bool {
+        let Some(queue) = self.destinations.queue(at.queue) else { return false };
+        let backlog = queue.backlog();
+        // An unshared subscription tracks no groups, so only a blocked listener keeps their order.
+        if policy.scope != RetryScope::Consumer && backlog.may_have_untracked_group(at.position) {
+            return true;
+        }
+        policy.blocks_consumer(cause.kind, backlog.get(at.position).is_some_and(Entry::is_grouped))
     }
 
     /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the message is
@@ -118,8 +130,10 @@ impl Machine {
             return;
         }
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let waits =
+            consumer.policy(queue_key).is_some_and(|it| it.blocks_consumer(CauseKind::Failure, false));
         // A selector cannot be checked against a body that is paged out.
-        if consumer.selector().is_some() || consumer.policy(queue_key).is_none_or(|it| it.non_blocking) {
+        if consumer.selector().is_some() || !waits {
             return;
         }
         // This consumer may close before the delay ends too.

@@ -237,6 +237,12 @@ impl Backlog {
         group.is_some_and(|group| self.groups.access(group) != Access::Any)
     }
 
+    /// Returns whether groups are disabled, and the message at `position` has one or is paged out.
+    pub(crate) fn may_have_untracked_group(&self, position: Position) -> bool {
+        !self.has_groups
+            && self.get(position).and_then(Entry::body).is_none_or(|body| body.group_id().is_some())
+    }
+
     pub(crate) fn first_ready(&self) -> Option<Position> {
         self.next_ready(Position::MIN)
     }

@@ -55,8 +55,9 @@ impl<'a> Failure<'a> {
 
     /// Returns whether the delay is a backoff: it slows down the consumer of a healthy message, and ends with that
     /// consumer. A delay that outlasts its consumer lets later messages overtake.
-    fn is_backoff(&self) -> bool {
-        matches!(self.cause.kind, CauseKind::Resource | CauseKind::Overtaken) && !self.policy.non_blocking
+    fn is_backoff(&self, is_grouped: bool) -> bool {
+        matches!(self.cause.kind, CauseKind::Resource | CauseKind::Overtaken)
+            && self.policy.blocks_consumer(self.cause.kind, is_grouped)
     }
 }
 
@@ -273,6 +274,10 @@ impl Entry {
         self.is_recovered
     }
 
+    pub(crate) fn is_grouped(&self) -> bool {
+        self.group.is_some()
+    }
+
     pub(crate) fn count_failure(&mut self) {
         self.failed_deliveries = self.failed_deliveries.saturating_add(1);
     }
@@ -302,7 +307,7 @@ impl Entry {
         }
         let failures = if is_counted { self.failed_deliveries } else { 1 };
         let is_exhausted = is_counted && failure.policy.is_exhausted(self.failed_deliveries);
-        self.is_backoff = failure.is_backoff();
+        self.is_backoff = failure.is_backoff(self.is_grouped());
         self.not_before = match (&failure.cause.kind, failure.delay) {
             // A stored delay would postpone the dead letter after a crash.
             _ if is_exhausted => now,

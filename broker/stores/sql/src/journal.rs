@@ -169,7 +169,7 @@ fn error(directory: &Path, source: BoxError) -> SqlStoreError {
 
 fn append(queue: &Destination, stored: StoredId, record: Vec<u8>) -> StoreOperation {
     let recipients = [Addressee::queue(queue.clone())].into();
-    let (message, reason) = (Arc::new(Message::bytes(record)), EnqueueReason::Sent);
+    let (message, reason) = (Arc::new(Message::from_bytes(record)), EnqueueReason::Sent);
     StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction: None }
 }
 

@@ -1,7 +1,7 @@
 //! The keys that identify a message and its group in the database.
 
 use corriere_core::Message;
-use corriere_core::message::GROUP_ID;
+use corriere_core::message::{BINARY_KEY, GROUP_ID};
 use sha2::{Digest, Sha256};
 
 /// The name of the message property that holds an outbox row's key. If a row is published twice, the two
@@ -21,10 +21,16 @@ pub(crate) fn message_key(message: &Message) -> Option<String> {
     property(message, MESSAGE_KEY).or_else(|| message.original_id())
 }
 
-/// Returns the key of the rows that must be published in order with `message`: those of its `JMSXGroupID`, or else those
-/// of its `sender`. The key is empty if it has neither.
+/// Returns the key of the rows that must be published in order with `message`: those of its group or binary key, or else
+/// those of its `sender`. The key is empty if it has neither.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
-    property(message, GROUP_ID).as_deref().or(sender).map(|group| scoped(message, group)).unwrap_or_default()
+    let binary_key = || message.properties().get(BINARY_KEY).map(ToString::to_string);
+    property(message, GROUP_ID)
+        .or_else(binary_key)
+        .as_deref()
+        .or(sender)
+        .map(|group| scoped(message, group))
+        .unwrap_or_default()
 }
 
 pub(crate) fn destination(message: &Message) -> String {

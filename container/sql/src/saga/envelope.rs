@@ -59,7 +59,7 @@ pub(super) fn strip(message: &mut Message) {
 /// Creates a timeout message that has the headers of `cause`, except for those that describe its body or its delivery.
 #[must_use]
 pub fn timeout_message(json: String, cause: &Message) -> Message {
-    let mut message = Message::text(json);
+    let mut message = Message::from_text(json);
     for (name, value) in cause.properties().iter() {
         let is_from_provider = name.starts_with("JMS") && name != GROUP_ID;
         if !is_from_provider && ![Properties::CONTENT_TYPE, Properties::TYPE_NAME, SOURCE].contains(&name) {

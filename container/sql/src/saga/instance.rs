@@ -362,7 +362,9 @@ impl Instance {
         // The inbox records the original's key with this transaction, so the copies need a new one.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
         self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
-        self.record.queued.push(Queued { name, since: self.now.0, ..Queued::default() });
+        // The copy itself must not expire, because the instance would wait for it forever.
+        let expires_at = message.headers().expiration.map(|time| time.0);
+        self.record.queued.push(Queued { name, since: self.now.0, expires_at, ..Queued::default() });
         self.stop_resending_timeout(method, message);
         Ok(position)
     }

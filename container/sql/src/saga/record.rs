@@ -108,6 +108,9 @@ pub struct Queued {
     pub name: String,
     /// The time of arrival, in milliseconds since the Unix epoch.
     pub since: u64,
+    /// The time at which the message expires, in milliseconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<u64>,
     /// Whether a method can take the message before the instance has started.
     pub can_be_first: bool,
     /// The number of failures that count towards the redelivery limit.

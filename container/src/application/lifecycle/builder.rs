@@ -13,6 +13,7 @@ use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::extension::{self, Arguments, Extensions, Planned, Startup};
 use super::jobs::JobTasks;
 use super::registrar::Launcher;
 use super::signals::Signals;
@@ -24,10 +25,8 @@ use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
-use crate::extension::{self, Arguments, Extensions, Planned, Startup};
-use crate::harness::Harness;
 use crate::listener::{BoxFuture, ListenerDef};
-use crate::listener_container::ContainerSet;
+use crate::listener_container::{ContainerSet, DeliveryObserver};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 
@@ -72,6 +71,27 @@ pub struct ApplicationBuilder {
     harness: Option<Harness>,
     extension_arguments: Arguments,
     hooks: StartupHooks,
+}
+
+/// Takes the place of the application's extensions, which then do not start.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Harness {
+    /// The URL to which every configured connection factory connects instead. Each keeps its options.
+    pub url: String,
+    /// The observer that every listener container notifies of its deliveries.
+    pub observer: Arc<dyn DeliveryObserver>,
+}
+
+impl Harness {
+    /// Attaches the harness to `builder`. The beans registered so far become fakes, which replace the matching beans of the
+    /// configuration.
+    pub fn attach(self, mut builder: ApplicationBuilder) -> ApplicationBuilder {
+        for bean in &mut builder.beans {
+            bean.is_fake = true;
+        }
+        ApplicationBuilder { harness: Some(self), ..builder }
+    }
 }
 
 type HookResult = Result<(), Box<dyn StdError + Send + Sync>>;
@@ -255,15 +275,6 @@ impl ApplicationBuilder {
         self
     }
 
-    /// See [`Harness::attach`].
-    pub(crate) fn with_harness(mut self, harness: Harness) -> Self {
-        for bean in &mut self.beans {
-            bean.is_fake = true;
-        }
-        self.harness = Some(harness);
-        self
-    }
-
     /// Returns the URL that replaces those of the configured connection factories under the test kit.
     fn test_url(&self) -> Option<&str> {
         self.harness.as_ref().map(|harness| harness.url.as_str())
@@ -418,6 +429,12 @@ impl ApplicationBuilder {
             monitor,
             signals: None,
         };
+        if app.listeners.is_empty() {
+            tracing::info!("no message listeners are registered");
+        }
+        for extension in &app.extensions.0 {
+            extension.application_started(&app);
+        }
         app.monitor.set_running(Components {
             listeners: app.listener_registry(),
             factories: connection_factories,
@@ -430,9 +447,6 @@ impl ApplicationBuilder {
             #[cfg(feature = "sql")]
             saga_stores: app.beans.all().collect(),
         });
-        for extension in &app.extensions.0 {
-            extension.application_started(&app);
-        }
         Ok(app)
     }
 
@@ -446,6 +460,7 @@ impl ApplicationBuilder {
             configuration,
             document: &self.document.with_listeners(&self.selected_listeners()),
             listener_ids: &self.listener_ids(),
+            uses_local_provider: factories::uses_local_provider(configuration, &self.factories),
             arguments: &self.extension_arguments,
             clock: &self.clock,
             health: &monitor.health(),
@@ -510,19 +525,18 @@ impl ApplicationBuilder {
             listeners,
             clock: &self.clock,
         };
-        let is_in_memory = defaults::add_provider(&mut configuration, &inputs, &mut all_errors);
+        let is_in_memory = defaults::needs_provider(&configuration, &inputs)
+            && extension::add_default_provider(&mut configuration, &mut all_errors);
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         plan.notices.extend(is_in_memory.then_some(ConfigNotice::InMemoryBroker));
         plan.notices.extend(default_database);
         let planned = Planned {
             configuration: &configuration,
             factories: if self.harness.is_some() { &[] } else { &plan.factories },
+            uses_local_provider: factories::uses_local_provider(&configuration, &self.factories),
             arguments: &self.extension_arguments,
         };
-        for extension in extension::linked() {
-            extension.check(&planned, &mut problems);
-        }
-        Monitor::check(&configuration.management, &mut problems);
+        extension::check(&planned, &mut problems);
         all_errors.add_later(problems);
         all_errors.into_result((configuration, plan))
     }

@@ -1,6 +1,9 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+mod deadline;
+#[doc(hidden)]
+pub mod extension;
 mod jobs;
 #[cfg(feature = "sql")]
 pub(crate) mod publishers;
@@ -14,21 +17,27 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use builder::ApplicationBuilder;
+pub use builder::{ApplicationBuilder, Harness};
 use corriere_templates::JmsTemplate;
 use futures_core::future::BoxFuture;
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
 
+use deadline::Deadline;
+use extension::{Extensions, RunningExtension};
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
 pub use run::{ShutdownSignal, termination_signal};
-pub use signals::Signals;
+use signals::Signals;
 
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
-use crate::extension::{Extensions, RunningExtension};
 use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
 use crate::observability::{Health, Monitor};
+
+/// The phase of the service that [`Application::run_with`] runs. Listeners with a lower phase outlast the service.
+const SERVICE_PHASE: i32 = 0;
 
 /// A running application: its listeners, its beans and an optional embedded broker.
 ///
@@ -242,13 +251,15 @@ impl Application {
 
     /// Shuts the application down gracefully:
     ///
-    /// 1. Listeners stop receiving messages. Running handlers have up to their container's `shutdown_timeout`
-    ///    to finish. Listeners with a higher `phase` stop first.
+    /// 1. Listeners stop receiving messages, and their handlers see the [`Shutdown`](crate::listener::Shutdown).
+    ///    Running handlers have up to their container's `shutdown_timeout` to finish, and are then aborted, which costs
+    ///    their messages no attempt. Listeners with a higher `phase` stop first.
     /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation order. A
-    ///    bean is closed even if a timed-out handler is still using it. All beans share one time budget,
-    ///    equal to the longest `shutdown_timeout` of any container. Each bean gets at least one second to
-    ///    close, even if that budget is used up.
+    ///    bean is closed even if a timed-out handler is still using it.
     /// 3. Remote clients are disconnected, and the broker flushes its store and stops.
+    ///
+    /// All phases share the longest `shutdown_timeout` of any listener, and the deadline for the rest is 5 s later: 25 s
+    /// by default. A phase or a bean whose turn comes too late still gets one second.
     ///
     /// The returned report lists the handlers that timed out and what happened to their messages. Cancelling
     /// the future stops the application immediately.
@@ -257,62 +268,84 @@ impl Application {
     /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
     /// set.
     pub async fn stop(self) -> StopReport {
+        // There is no service to wait for.
+        let service_ended = CancellationToken::new();
+        service_ended.cancel();
+        let deadline = self.begin_stop(&service_ended);
+        if self.containers().iter().any(ListenerContainer::is_current) {
+            // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
+            tokio::spawn(self.finish_stop_boxed(deadline, service_ended));
+            return StopReport { deferred: true, abandoned: Vec::new() };
+        }
+        self.finish_stop_boxed(deadline, service_ended).await
+    }
+
+    /// Starts the deadline, and stops whatever has nothing to wait for from taking new work.
+    fn begin_stop(&self, service_ended: &CancellationToken) -> Deadline {
         self.monitor.set_stopping();
         #[cfg(feature = "sql")]
         self.publishers.stop();
         self.launcher.jobs.stop_all();
         self.containers.seal();
-        if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
-            self.close_phase(phase);
+        let containers = self.containers();
+        let longest = containers.iter().map(|container| container.settings().shutdown_timeout).max();
+        let deadline =
+            Deadline::starting_now(longest.unwrap_or_else(|| longest_shutdown_timeout(&self.listeners)));
+        if let Some(phase) = containers.iter().map(ListenerContainer::phase).max()
+            && (phase >= SERVICE_PHASE || service_ended.is_cancelled())
+        {
+            self.close_phase(phase, deadline);
         }
-        if self.containers().iter().any(ListenerContainer::is_current) {
-            // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
-            tokio::spawn(self.finish_stop_boxed());
-            return StopReport { deferred: true, abandoned: Vec::new() };
-        }
-        self.finish_stop_boxed().await
+        deadline
     }
 
     /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
     /// they drain concurrently.
-    fn close_phase(&self, phase: i32) {
-        self.containers()
-            .iter()
-            .filter(|container| container.phase() == phase)
-            .for_each(ListenerContainer::close);
+    fn close_phase(&self, phase: i32, deadline: Deadline) {
+        for container in self.containers().iter().filter(|container| container.phase() == phase) {
+            container.close_within(deadline.left_for_phase());
+        }
     }
 
     /// Boxing compiles the shutdown code here, instead of in every crate that awaits it.
-    fn finish_stop_boxed(self) -> BoxFuture<'static, StopReport> {
-        Box::pin(self.finish_stop())
+    fn finish_stop_boxed(
+        self,
+        deadline: Deadline,
+        service_ended: CancellationToken,
+    ) -> BoxFuture<'static, StopReport> {
+        Box::pin(self.finish_stop(deadline, service_ended))
     }
 
-    async fn finish_stop(self) -> StopReport {
-        let mut report = StopReport::default();
+    /// Stops the listeners phase by phase.
+    async fn stop_listeners(&self, deadline: Deadline, service_ended: &CancellationToken) -> StopReport {
         let mut containers = self.containers();
         containers.sort_by_key(|container| Reverse(container.phase()));
-        let mut closed_phase = None;
-        for container in containers {
-            if closed_phase.replace(container.phase()) != Some(container.phase()) {
-                self.close_phase(container.phase());
+        for members in containers.chunk_by(|one, other| one.phase() == other.phase()) {
+            let phase = members[0].phase();
+            if phase < SERVICE_PHASE {
+                service_ended.cancelled().await;
             }
+            self.close_phase(phase, deadline);
+            // Once the time for work is up, the remaining phases stop together.
+            let stopped = join_all(members.iter().map(ListenerContainer::stop));
+            _ = tokio::time::timeout(deadline.left_for_work(), stopped).await;
+        }
+        let mut report = StopReport::default();
+        for container in containers {
             report.abandoned.extend(container.stop().await.abandoned);
         }
+        report
+    }
+
+    async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
+        let report = self.stop_listeners(deadline, &service_ended).await;
+        service_ended.cancelled().await;
         #[cfg(feature = "sql")]
         self.publishers.join().await;
-        self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
-        for template in self.beans.all::<JmsTemplate>().collect::<Vec<_>>() {
-            // A broker that applies flow control can stop reading from the connection indefinitely.
-            let timeout = longest_shutdown_timeout(&self.listeners);
-            match tokio::time::timeout(timeout, template.close()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "failed to close the connection of a template"),
-                Err(_) => tracing::warn!(
-                    "a template did not close within {timeout:?} (`shutdown_timeout`); \
-                     its unconfirmed sends may be lost"
-                ),
-            }
-        }
+        self.beans.close(deadline.left_for_closing()).await;
+        let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
+        join_all(templates.iter().map(|template| close_template(template, deadline))).await;
+        drop(templates);
         let Self { containers, launcher, listeners, beans, extensions, monitor, .. } = self;
         drop((containers, launcher, listeners, beans));
         extensions.stop().await;
@@ -322,8 +355,18 @@ impl Application {
     }
 }
 
-/// Returns the longest `shutdown_timeout` of any listener. This value is also the timeout for the later
-/// shutdown steps, such as closing beans and templates.
+async fn close_template(template: &JmsTemplate, deadline: Deadline) {
+    // A broker that applies flow control can stop reading from the connection indefinitely.
+    match tokio::time::timeout(deadline.left_for_closing(), template.close()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "failed to close the connection of a template"),
+        Err(_) => tracing::warn!(
+            "a template did not close before the deadline (`shutdown_timeout`); its unconfirmed sends may be lost"
+        ),
+    }
+}
+
+/// Returns the longest `shutdown_timeout` of any listener.
 fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
     let longest = listeners.iter().map(|planned| planned.settings.shutdown_timeout).max();
     longest.unwrap_or_else(|| ListenerContainerConfig::default().shutdown_timeout)
@@ -332,8 +375,6 @@ fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-
-    use tokio_util::sync::CancellationToken;
 
     use super::*;
 

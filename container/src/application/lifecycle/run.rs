@@ -6,11 +6,12 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
-use futures_util::future::maybe_done;
+use futures_util::future::{join, maybe_done};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
+use super::Application;
 use super::signals::Signals;
-use super::{Application, longest_shutdown_timeout};
 use crate::application::Error;
 
 /// A future that completes when the service passed to [`Application::run_with`] must begin to shut down.
@@ -74,12 +75,15 @@ impl Application {
     }
 
     /// Like [`Application::run_until_shutdown`], but also runs a service that uses the application, such as
-    /// an HTTP server. The service stops before the application, so its in-flight requests can still send and
+    /// an HTTP server. The service stops before the beans and the broker, so its in-flight requests can still send and
     /// receive messages.
     ///
-    /// When shutdown begins, the readiness check starts to fail and the [`ShutdownSignal`] completes. The
-    /// service must then return within the longest `shutdown_timeout` of any listener (default: 20 s), or it
-    /// is cancelled. Finally, the listeners, the beans and the broker stop.
+    /// When shutdown begins, the readiness check starts to fail, the [`ShutdownSignal`] completes, and the listeners
+    /// stop taking messages. Give a listener that answers the service's requests a negative `phase`, which keeps it
+    /// running until the service has returned.
+    ///
+    /// The service and the listeners share the deadline of [`Application::stop`]. The service is cancelled after the
+    /// longest `shutdown_timeout` of any listener (default: 20 s).
     ///
     /// The application also stops if the service returns on its own.
     ///
@@ -107,9 +111,6 @@ impl Application {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
-        if self.listeners.is_empty() {
-            tracing::info!("no message listeners are registered");
-        }
         // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
         tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
         let mut failure = pin!(maybe_done(self.extensions.failure()));
@@ -121,20 +122,25 @@ impl Application {
             () = &mut failure => tracing::error!("the broker failed; shutting down"),
             returned = &mut service => result = Some(returned),
         }
-        self.monitor.set_stopping();
+        let service_ended = CancellationToken::new();
+        let deadline = self.begin_stop(&service_ended);
         drop(running);
-        let stop = async {
-            let timeout = longest_shutdown_timeout(&self.listeners);
+        let service = async {
             let result = match result {
                 Some(result) => result,
-                None => tokio::time::timeout(timeout, service).await.unwrap_or_else(|_| {
+                None => tokio::time::timeout(deadline.left_for_work(), service).await.unwrap_or_else(|_| {
+                    let timeout = deadline.shutdown_timeout;
                     tracing::warn!(
                         "the service did not stop within {timeout:?} (`shutdown_timeout`) and was cancelled"
                     );
                     Ok(())
                 }),
             };
-            self.stop().await;
+            service_ended.cancel();
+            result
+        };
+        let stop = async {
+            let (result, _) = join(service, self.finish_stop_boxed(deadline, service_ended.clone())).await;
             // An extension can also fail while it stops.
             failure.as_mut().now_or_never();
             if let Some(error) = failure.take_output() {

@@ -3,14 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use corriere_core::cargo_feature;
 use corriere_templates::{JmsTemplate, JsonConverter};
 
 use super::beans::{PlannedConverter, PlannedTemplate};
 use super::{PlanInputs, Planner};
 use crate::beans::BeanRequest;
-use crate::config::{ConfigError, ConfigErrors, Configuration, DEFAULT_TEMPLATE, Location};
-use crate::extension;
+use crate::config::{Configuration, DEFAULT_TEMPLATE, Location};
 
 /// The URL of the data source that an application gets if it has sagas but no data source.
 pub(crate) const SAGA_DATABASE_KEY: &str = "data_sources.sagas.url";
@@ -21,33 +19,12 @@ pub(crate) fn saga_database_url(directory: &Path) -> String {
     format!("sqlite:{}", path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"))
 }
 
-/// Lets the extensions add a provider if the application has neither one nor a connection factory. Returns whether one was
-/// added.
-pub(in crate::application) fn add_provider(
-    configuration: &mut Configuration,
-    inputs: &PlanInputs<'_>,
-    problems: &mut ConfigErrors,
-) -> bool {
-    let is_needed = configuration.local_provider.is_none()
+/// Returns whether the application has neither a provider of its own nor a connection factory.
+pub(in crate::application) fn needs_provider(configuration: &Configuration, inputs: &PlanInputs<'_>) -> bool {
+    configuration.local_provider.is_none()
         && configuration.connection_factories.is_empty()
         && inputs.factories.is_empty()
-        && inputs.url.is_none();
-    if !is_needed {
-        return false;
-    }
-    for extension in extension::linked() {
-        extension.add_default_provider(configuration);
-    }
-    if configuration.local_provider.is_none() {
-        problems.push(ConfigError::Missing {
-            location: Location::in_code("connection_factories.default.url"),
-            expected: format!(
-                "the URL of a broker, because the embedded one {}",
-                cargo_feature::required("embedded")
-            ),
-        });
-    }
-    configuration.local_provider.is_some()
+        && inputs.url.is_none()
 }
 
 impl Planner<'_> {

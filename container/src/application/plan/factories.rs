@@ -14,7 +14,6 @@ use crate::config::{
     ConfigError, ConfigErrors, Configuration, ConnectionFactoryConfig, EffectiveConfig, Location, MASK,
     Preset, Setting, mask_passwords, unknown_name,
 };
-use crate::harness::TEST_SCHEME;
 
 /// A connection factory of the application.
 #[derive(Clone, Debug)]
@@ -158,6 +157,21 @@ pub(crate) fn factories(
     factories
 }
 
+/// Returns whether a factory leads to the embedded broker. Reads the URLs as they are configured, before the test kit
+/// replaces them.
+pub(crate) fn uses_local_provider(
+    configuration: &Configuration,
+    in_code: &[(String, ConnectionFactory)],
+) -> bool {
+    let Some(provider) = &configuration.local_provider else { return false };
+    let configured = configuration.connection_factories.values().map(|table| table.url.value.as_str());
+    let urls: Vec<_> = configured.chain(in_code.iter().map(|(_, factory)| factory.url())).collect();
+    // A `failover:` URL lists several addresses.
+    let mut addresses =
+        urls.iter().flat_map(|url| url.trim_start_matches("failover:").split(['(', ',', ')', '?']));
+    urls.is_empty() || addresses.any(|address| vm_name(address.trim()) == Some(provider.name.as_str()))
+}
+
 /// Reports every error in a broker URL. The parser stops at the first error, so this function removes the
 /// invalid option and parses the URL again.
 fn report_url_errors(table: &ConnectionFactoryConfig, url: &str, source: Error, problems: &mut ConfigErrors) {
@@ -264,6 +278,9 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     let all = option.ends_with("Prefetch").then_some("jms.prefetchPolicy.all");
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
+
+/// The URL scheme of the test kit's provider. The application treats it like `vm:`.
+pub const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.
 #[must_use]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
 use corriere_core::provider::SubscriptionKind;
-use corriere_core::{Destination, Selector};
+use corriere_core::{Destination, RedeliveryPolicy, Selector};
 use corriere_templates::MessageConverter;
 
 use super::beans::{PlannedConverter, converter_dependency};
@@ -139,11 +139,19 @@ impl Planner<'_> {
     }
 
     /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
-    /// destination.
-    fn check_provider(&mut self, planned: &PlannedListener) {
+    /// destination, or its redelivery policy.
+    fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
         let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
         // An invalid URL is reported with its factory, and the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else { return };
+        // A saga's failed messages wait in its database.
+        if planned.listener.saga.is_none()
+            && let Err(reason) = provider
+                .check_redelivery(&planned.settings.redelivery().apply_to(&RedeliveryPolicy::default()))
+        {
+            let reason = format!("listener `{}`: {reason}", planned.listener.id);
+            self.problems.push(ConfigError::Invalid { location: table.location.clone(), reason });
+        }
         let replies = send_to.iter().map(|destination| (destination, None));
         for (destination, selector) in replies.chain([(destination, selector.as_ref())]) {
             if let Err(error) = provider.check_destination(destination, selector) {
@@ -173,7 +181,7 @@ impl Planner<'_> {
         }
         let planned = self.enabled_listener(listener, table, container, converter);
         if let Some(planned) = &planned {
-            self.check_provider(planned);
+            self.check_provider(planned, table);
             dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }
         let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };

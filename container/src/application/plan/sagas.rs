@@ -15,7 +15,10 @@ impl Planner<'_> {
             policy = policy.or(from_url);
         }
         if let Some(provider) = &self.configuration.local_provider {
-            policy = policy.or(&provider.redelivery.clone().into());
+            let mut from_broker = RedeliveryOverrides::from(provider.redelivery.clone());
+            // The broker's default must not pass for the listener's own choice.
+            from_broker.non_blocking.take_if(|non_blocking| !*non_blocking);
+            policy = policy.or(&from_broker);
         }
         policy
     }

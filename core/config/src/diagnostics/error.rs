@@ -344,6 +344,12 @@ impl ConfigError {
 pub struct ConfigErrors(Vec<ConfigError>);
 
 impl ConfigErrors {
+    /// Returns whether no error has been found.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Adds an error, or each of the errors in [`ConfigError::Multiple`].
     pub fn push(&mut self, error: ConfigError) {
         match error {

@@ -3,6 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{KeySchema, Kind, Shape, TABLES};
+use crate::named_policy;
 
 /// A regular expression that matches any string containing a placeholder. The schema accepts such strings for
 /// non-string keys, because a placeholder may expand to a value of any type.
@@ -93,6 +94,12 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
         Kind::List(_) => json!({ "type": "array", "items": { "type": "string" } }),
         Kind::Tables(_) => {
             json!({ "type": "object", "additionalProperties": object_schema(&key.nested_keys()) })
+        }
+        Kind::Table(_) if key.name == named_policy::KEY => {
+            let mut object = object_schema(&key.nested_keys());
+            object.insert("type".to_owned(), json!(["object", "string"]));
+            object.insert("pattern".to_owned(), json!(format!("^{}$", named_policy::PATIENT)));
+            Value::Object(object)
         }
         Kind::Table(_) => Value::Object(object_schema(&key.nested_keys())),
     };

@@ -11,6 +11,7 @@ use config::{Map, Value, ValueKind};
 use super::environment;
 use crate::diagnostics::origin;
 use crate::key_path;
+use crate::named_policy;
 use crate::schema::{self, Kind};
 
 /// Each configured key that also replaces another key of the definition, with that key.
@@ -47,12 +48,24 @@ impl ListenerDefaults {
                 replaced.push(other);
             }
         }
+        let mut settings: Vec<(String, &str)> = Vec::new();
+        let mut from_policy = Vec::new();
         for (key, text) in &*self.settings {
+            if *key == named_policy::KEY && text == named_policy::PATIENT {
+                from_policy
+                    .extend(named_policy::PATIENT_KEYS.map(|(inner, text)| (format!("{key}.{inner}"), text)));
+            } else {
+                settings.push(((*key).to_owned(), text));
+            }
+        }
+        // The definition's own keys come first, so that they override those of a named policy.
+        for (key, text) in settings.into_iter().chain(from_policy) {
+            let key = key.as_str();
             let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
-            if is_set(tree, &path) || replaced.contains(key) {
+            if is_set(tree, &path) || replaced.contains(&key) {
                 continue;
             }
-            let kind = if is_list(key) { environment::list(&origin, text) } else { text.as_ref().into() };
+            let kind = if is_list(key) { environment::list(&origin, text) } else { text.into() };
             key_path::put(tree, &path, Value::new(Some(&origin), kind));
         }
     }

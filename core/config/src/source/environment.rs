@@ -12,7 +12,7 @@ use corriere_core::nearest::nearest;
 
 use crate::diagnostics::{ConfigError, ConfigErrors, Location, Origin, Source, SourceSpan, origin};
 use crate::schema::{self, KeySchema, Kind, Shape};
-use crate::{DEFAULT_CONTAINER, DEFAULT_TEMPLATE, external, key_path, unsupported};
+use crate::{DEFAULT_CONTAINER, DEFAULT_TEMPLATE, key_path, unsupported};
 
 /// The environment variable that lists the active profiles.
 const PROFILE: &str = "CORRIERE_PROFILE";
@@ -188,7 +188,7 @@ struct Mismatch {
 
 fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Result<Target, Mismatch> {
     let (first, rest) = parts.split_first().unwrap_or((&"", &[]));
-    if let Some(reason) = external::missing_feature(&[&first.to_ascii_lowercase()]) {
+    if let Some(reason) = unsupported::missing_feature(&[&first.to_ascii_lowercase()]) {
         return Err(Mismatch { at: 0, reason, nearest: None });
     }
     let tables = schema::table_names();

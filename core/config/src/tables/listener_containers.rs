@@ -42,7 +42,9 @@ pub struct ListenerContainerConfig {
     pub acknowledge: AckMode,
     /// Settings for the listener's replies.
     pub reply: ReplyConfig,
-    /// How long shutdown waits for running handlers.
+    /// How long shutdown waits for running handlers. An aborted handler costs its message no attempt. The longest
+    /// value of any listener, counted from the signal, covers the `run_with` service and all phases together. Settling
+    /// and flushing get 5 s more, so the default deadline is 25 s.
     #[key(default = "20s", equivalent = "`spring.lifecycle.timeout-per-shutdown-phase`")]
     pub shutdown_timeout: Duration,
     /// How long a worker above the minimum concurrency may stay idle before it stops.

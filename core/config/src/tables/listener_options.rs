@@ -16,12 +16,17 @@ pub struct ListenerOptions {
     /// Whether the listener starts with the application. If `false`, start it later by its id.
     #[key(default = true, equivalent = "`autoStartup`")]
     pub auto_start: bool,
-    /// At shutdown, a listener keeps running until all listeners with a higher phase have stopped.
+    /// At shutdown, a listener keeps running until all listeners with a higher phase have stopped. With a
+    /// negative phase, it also outlasts the `run_with` service.
     #[key(default = 0, equivalent = "`phase`")]
     pub phase: i32,
     /// Whether a topic listener skips messages that were published on its own connection.
     #[key(default = false, equivalent = "`pubSubNoLocal`")]
     pub no_local: bool,
+    /// Whether a returned message gets its input's message group or Kafka key, unless it has its own or answers a
+    /// request.
+    #[key(default = true)]
+    pub inherit_group: bool,
     /// Number of consecutive failed reconnect attempts after which the listener stops. By default, it retries
     /// indefinitely.
     #[key(positive, equivalent = "`FixedBackOff.maxAttempts`")]
@@ -29,7 +34,8 @@ pub struct ListenerOptions {
     /// Time after which a handler is cancelled and its delivery fails. `"0s"` means no limit.
     #[key(default = "0s")]
     pub timeout: Option<Duration>,
-    /// Time after which a running handler causes a warning and degrades the listener's health.
+    /// Time after which a running handler, or a retry that holds up the queue, causes a warning and degrades the
+    /// listener's health.
     #[key(default = "60s", positive)]
     pub stall_threshold: Duration,
     /// The bean that decides what happens to failed messages. By default, the bean named `error_handler` is used
@@ -39,7 +45,8 @@ pub struct ListenerOptions {
     /// The middleware beans around the handler, outermost first. Replaces an inherited list.
     #[key(expects = "a list of middleware bean names")]
     pub middleware: Option<Setting<Vec<String>>>,
-    /// Overrides the redelivery policy of the connection URL, the destination and the broker.
+    /// Overrides the redelivery policy of the connection URL, the destination and the broker. `"patient"` in place of
+    /// the table retries for about a day, without blocking.
     #[key(inherited)]
     pub redelivery: RedeliveryOverrides,
     /// Limits the message rate of a listener, across all of its workers.

@@ -5,6 +5,7 @@ mod beans;
 mod connection_factories;
 mod data_sources;
 mod destinations;
+pub(crate) mod external;
 mod listener_containers;
 mod listener_options;
 mod listeners;
@@ -33,7 +34,7 @@ pub use templates::TemplateConfig;
 
 use crate::reader::TableReader;
 use crate::table::Table;
-use crate::{Destinations, Named, Preset, external};
+use crate::{Destinations, Named, Preset};
 
 /// A validated, typed configuration.
 #[derive(Debug, Default)]

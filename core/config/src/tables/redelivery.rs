@@ -33,7 +33,8 @@ struct RedeliveryConfig {
     #[key(default = 0, max = 100)]
     #[key(equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`")]
     jitter_percent: Option<u8>,
-    /// Whether a consumer continues with later messages while a failed message waits for redelivery.
+    /// Whether a consumer continues with later messages while a failed message waits for redelivery. In a
+    /// listener, it applies only to ungrouped messages, and is on by default for a job or with several workers.
     #[key(default = false)]
     #[key(equivalent = "`spring.activemq.non-blocking-redelivery`, `jms.nonBlockingRedelivery`")]
     non_blocking: Option<bool>,

@@ -72,8 +72,8 @@ pub use xa::XaSession;
 ///
 /// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), Error> {
 ///     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
-///     session.send(queue, &Message::text("debit"), &SendOptions::default()).await?;
-///     session.send(queue, &Message::text("credit"), &SendOptions::default()).await?;
+///     session.send(queue, &Message::from_text("debit"), &SendOptions::default()).await?;
+///     session.send(queue, &Message::from_text("credit"), &SendOptions::default()).await?;
 ///     session.commit().await
 /// }
 /// ```
@@ -291,6 +291,18 @@ impl Session {
         self.inner.check_usable("requeue")?;
         self.inner.take_turn("requeue", HeldSends::Discard).await?;
         let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
+        self.inner.requeue(cause).await
+    }
+
+    /// Like [`Session::requeue`], but flags the messages as redelivered, because their processing may have begun.
+    ///
+    /// # Errors
+    /// Returns [`Error::IllegalState`] if the session is closed.
+    #[doc(hidden)]
+    pub async fn requeue_interrupted(&self) -> Result<(), Error> {
+        self.inner.check_usable("requeue")?;
+        self.inner.take_turn("requeue", HeldSends::Discard).await?;
+        let cause = Cause { kind: CauseKind::Overtaken, ..Cause::failure("the listener stopped") };
         self.inner.requeue(cause).await
     }
 

@@ -23,7 +23,7 @@ use crate::time::Timestamp;
 ///
 /// async fn greet(session: &Session, queue: &Destination) -> Result<MessageId, Error> {
 ///     let producer = session.create_producer(Some(queue)).await?;
-///     producer.send(&Message::text("hello")).await
+///     producer.send(&Message::from_text("hello")).await
 /// }
 /// ```
 #[derive(Debug)]

@@ -28,7 +28,7 @@ use crate::xa::Vote;
 /// async fn send(connection: &Connection, xid: &Xid) -> Result<(), Error> {
 ///     let session = connection.create_xa_session().await?;
 ///     session.start(xid).await?;
-///     session.send(&Destination::queue("ledger")?, &Message::text("debit"), &SendOptions::default()).await?;
+///     session.send(&Destination::queue("ledger")?, &Message::from_text("debit"), &SendOptions::default()).await?;
 ///     session.end(xid).await?;
 ///     if session.prepare(xid).await? == Vote::Prepared {
 ///         session.commit(xid).await?;

@@ -115,6 +115,9 @@ impl State {
             }
             self.effects.deliveries.push(dispatch);
         }
+        if subscription.count_waiting() {
+            self.extend_window(id);
+        }
         // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.
         if !browsed.is_empty() && !self.peer.dialect.has_explicit_credit() {
             drop(self.send_acks(id, &browsed, &AckTemplate::new(AckType::Standard), false));

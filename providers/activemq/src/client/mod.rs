@@ -75,7 +75,9 @@ use self::address::Address;
 
 inventory::submit! { ProviderScheme { scheme: "tcp", open: |address| open("tcp", address) } }
 inventory::submit! { ProviderScheme { scheme: "nio", open: |address| open("nio", address) } }
+#[cfg(feature = "tls")]
 inventory::submit! { ProviderScheme { scheme: "ssl", open: |address| open("ssl", address) } }
+#[cfg(feature = "tls")]
 inventory::submit! { ProviderScheme { scheme: "nio+ssl", open: |address| open("nio+ssl", address) } }
 
 fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {

@@ -162,7 +162,7 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
 }
 
 fn dispatch(sequence: u64) -> MessageDispatch {
-    let mut message = CoreMessage::text("m");
+    let mut message = CoreMessage::from_text("m");
     message.headers_mut().destination = Some(Destination::queue("q").unwrap());
     message.headers_mut().message_id = Some(CoreMessageId { producer: "ID:p:1:1".into(), sequence });
     let message = Message::from_core(&message).unwrap();
@@ -324,7 +324,7 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
     client.connection.submit_oneway(Command::Begin { transaction: transaction.clone() });
     assert_eq!(peer.next().await.name(), "TransactionInfo");
     for (confirmed, sequence) in (1..=1_000).enumerate() {
-        let mut message = CoreMessage::bytes(vec![0; 1_000]);
+        let mut message = CoreMessage::from_bytes(vec![0; 1_000]);
         message.headers_mut().destination = Some(Destination::queue("q").unwrap());
         message.headers_mut().message_id = Some(CoreMessageId { producer: identity.clone(), sequence });
         message.headers_mut().delivery_mode = corriere_core::DeliveryMode::NonPersistent;
@@ -365,7 +365,10 @@ async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
             let connection = factory.create_connection().await.unwrap();
             let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
             let destination: Destination = destination.parse().unwrap();
-            session.send(&destination, &CoreMessage::text("once"), &SendOptions::default()).await.unwrap()
+            session
+                .send(&destination, &CoreMessage::from_text("once"), &SendOptions::default())
+                .await
+                .unwrap()
         };
         // The broker closes the first two connections instead of confirming the send.
         let serve = async {
@@ -394,7 +397,7 @@ async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
         let send_ids: HashSet<_> = ids.iter().map(|id| id.to_core().unwrap().to_string()).collect();
         assert_eq!(send_ids.len(), expected_ids, "{destination}: {ids:?}");
         for id in &ids {
-            let mut copy = CoreMessage::text("once");
+            let mut copy = CoreMessage::from_text("once");
             copy.headers_mut().message_id = Some(id.to_core().unwrap());
             assert_eq!(copy.original_id(), Some(sent.to_string()), "{destination}: {id:?}");
         }
@@ -417,7 +420,7 @@ async fn queued_send_fails_when_connection_is_lost() {
     peer.respond_ok(&info).await;
     opened.await.unwrap();
     let send = |sequence, bytes: usize| {
-        let mut message = CoreMessage::bytes(vec![0; bytes]);
+        let mut message = CoreMessage::from_bytes(vec![0; bytes]);
         let headers = message.headers_mut();
         headers.destination = Some(Destination::queue("q").unwrap());
         headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence });
@@ -517,7 +520,7 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
             destination: None,
         };
         client.round_trip(&mut peer, open).await;
-        let mut message = CoreMessage::text("last");
+        let mut message = CoreMessage::from_text("last");
         let headers = message.headers_mut();
         headers.destination = Some(Destination::queue("q").unwrap());
         headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence: 1 });

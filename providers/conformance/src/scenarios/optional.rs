@@ -26,7 +26,7 @@ pub(super) async fn reply_reaches_a_temporary_queue(fixture: &Fixture) -> Outcom
     let temporary = client.create_temporary_queue().await?;
     let replies = client.create_consumer(&temporary).await?;
     let (queue, server) = fixture.consume(Auto, &[]).await?;
-    let mut request = Message::text("ping");
+    let mut request = Message::from_text("ping");
     request.headers_mut().reply_to = Some(temporary.destination().clone());
     send_message(&client, &queue, &request).await?;
 
@@ -56,7 +56,7 @@ pub(super) async fn delayed_message_arrives_when_it_is_due(fixture: &Fixture) ->
     let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
     for (text, seconds) in [("later", 3_600), ("soon", 1)] {
         let options = SendOptions::default().with_delivery_delay(Duration::from_secs(seconds));
-        session.send(&queue, &Message::text(text), &options).await?;
+        session.send(&queue, &Message::from_text(text), &options).await?;
     }
     fixture.expect_remaining(&queue, &["soon"]).await
 }
@@ -74,7 +74,7 @@ pub(super) async fn expired_message_is_not_delivered(fixture: &Fixture) -> Outco
     const TIME_TO_LIVE: Duration = Duration::from_millis(100);
     let (queue, session) = (fixture.queue("q")?, fixture.session(Auto).await?);
     let options = SendOptions::default().with_time_to_live(TIME_TO_LIVE);
-    session.send(&queue, &Message::text("expired"), &options).await?;
+    session.send(&queue, &Message::from_text("expired"), &options).await?;
     sleep(2 * TIME_TO_LIVE).await;
     fixture.expect_remaining(&queue, &[]).await
 }
@@ -131,7 +131,7 @@ pub(super) async fn values_keep_their_types(fixture: &Fixture) -> Outcome {
         stream.push(value.clone());
     }
     let (queue, consumer) = fixture.consume(Auto, &[]).await?;
-    for mut message in [Message::map(map), Message::stream(stream)] {
+    for mut message in [Message::from_map(map), Message::from_stream(stream)] {
         for (name, value) in &values {
             message.set_property(name, value.clone())?;
         }

@@ -18,7 +18,8 @@ pub(super) async fn backlog_larger_than_the_prefetch_arrives_in_order(fixture: &
 
 pub(super) async fn headers_properties_and_bodies_are_preserved(fixture: &Fixture) -> Outcome {
     let (queue, consumer) = fixture.consume(Auto, &[]).await?;
-    for mut message in [Message::text("Köln 名前"), Message::bytes([0_u8, 1, 255].repeat(50_000))] {
+    for mut message in [Message::from_text("Köln 名前"), Message::from_bytes([0_u8, 1, 255].repeat(50_000))]
+    {
         message.set_property("region", "eu")?;
         message.headers_mut().correlation_id = Some("order-7".into());
         message.headers_mut().message_type = Some("Order".into());

@@ -5,7 +5,7 @@ mod spring;
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
-use corriere_core::message::GROUP_ID;
+use corriere_core::message::{BINARY_KEY, GROUP_ID};
 use corriere_core::{Body, Destination, Message, MessageId, Timestamp, Value};
 use corriere_provider_kit::{Incoming, plain};
 use rdkafka::Message as _;
@@ -45,14 +45,16 @@ impl Record {
     pub(crate) fn new(destination: &Destination, message: &Message, original: Option<&Tag>) -> Self {
         let encoded = plain::encode(message);
         let properties = message.properties();
-        let key = match original {
-            Some(tag) => tag.key.clone(),
-            None => message.group_id().map(Vec::from),
+        let key = match (original, message.group_id(), properties.get(BINARY_KEY)) {
+            (Some(tag), ..) => tag.key.clone(),
+            (None, Some(group), _) => Some(Vec::from(group)),
+            (None, None, Some(Value::Bytes(key))) => Some(key.to_vec()),
+            (None, None, _) => None,
         };
         let mut bytes = key.as_ref().map_or(0, Vec::len) + encoded.payload.len();
         let mut headers = OwnedHeaders::new_with_capacity(encoded.headers.len());
         for (name, value) in &encoded.headers {
-            if name == GROUP_ID {
+            if name == GROUP_ID || name == BINARY_KEY {
                 continue;
             }
             let value: &[u8] = match properties.get(name) {
@@ -87,8 +89,12 @@ pub(crate) fn decode(destination: &Destination, record: &BorrowedMessage<'_>) ->
     {
         *body = Body::Empty;
     }
-    if let Some(Ok(key)) = record.key_view::<str>() {
-        message.properties_mut_unchecked().set_unchecked(GROUP_ID, key.into());
+    if let Some(key) = record.key() {
+        let properties = message.properties_mut_unchecked();
+        match str::from_utf8(key) {
+            Ok(group) => properties.set_unchecked(GROUP_ID, group.into()),
+            Err(_) => properties.set_unchecked(BINARY_KEY, key.to_vec().into()),
+        }
     }
 
     let headers = message.headers_mut();

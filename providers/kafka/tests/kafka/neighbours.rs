@@ -113,6 +113,42 @@ async fn dead_letter_keeps_the_bytes_of_a_record_that_is_too_large_to_send() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn forwarded_record_keeps_its_key() {
+    let session = connect(&url("")).await.unwrap();
+    declare(&session, "keyed.out").await;
+    let listener = ListenerDef::new("forward", async |number: u32| number).queue("keyed.in");
+    let app = start(&url(""), listener.set("send_to", "keyed.out")).await;
+    let config = native_client("keyed");
+    let (producer, consumer): (FutureProducer, StreamConsumer) =
+        (config.create().unwrap(), config.create().unwrap());
+    consumer.subscribe(&["keyed.out"]).unwrap();
+    for key in [&b"text"[..], &[0, 255]] {
+        producer.send(FutureRecord::to("keyed.in").key(key).payload("1"), TIMEOUT).await.unwrap();
+        let output = or_timeout(consumer.recv()).await.unwrap();
+        assert_eq!(output.key(), Some(key));
+        assert!(output.headers().unwrap().iter().all(|header| !header.key.starts_with("JMS")));
+    }
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn expired_record_is_dead_lettered() {
+    let app = start(&url(""), ListenerDef::new("quotes", async |_: u32| {}).queue("quotes")).await;
+    let producer: FutureProducer = native_client("quotes").create().unwrap();
+    let headers = OwnedHeaders::new().insert(Header { key: "jms-expiration", value: Some("1") });
+    producer.send(FutureRecord::<(), _>::to("quotes").payload("1").headers(headers), TIMEOUT).await.unwrap();
+
+    let session = connect(&url("")).await.unwrap();
+    let consumer = session.create_consumer(&queue("DLQ.quotes")).await.unwrap();
+    let letter = or_timeout(consumer.receive()).await.unwrap().unwrap();
+    let cause = letter.message().property::<String>("dlqDeliveryFailureCause").unwrap().unwrap();
+    assert!(cause.starts_with("expired "), "{cause}");
+    or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn creation_of_topics_can_be_turned_off() {
     let session = connect(&url("&kafka.createTopics=false")).await.unwrap();
     let error = send(&session, "managed", "m").await.unwrap_err().to_string();
@@ -159,6 +195,6 @@ async fn aborted_records_are_skipped_and_leave_no_lag() {
     }
     assert_eq!(next_text(&consumer).await, "first");
     let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
-    assert_eq!(delivery.body(), Message::bytes(b"committed".to_vec()).body());
+    assert_eq!(delivery.body(), Message::from_bytes(b"committed".to_vec()).body());
     wait_for_lag("aborts", 0).await;
 }

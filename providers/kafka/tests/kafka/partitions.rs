@@ -71,6 +71,46 @@ async fn failing_record_holds_back_only_its_key_and_the_offset_also_across_a_res
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn handler_that_deployments_abort_costs_no_attempt() {
+    static RUNS: Mutex<u32> = Mutex::new(0);
+    let hangs = async |_: u32| {
+        *RUNS.lock() += 1;
+        std::future::pending::<()>().await;
+    };
+    let listener = ListenerDef::new("deployed", hangs).queue("deployed").set("shutdown_timeout", "10ms");
+    // A counted attempt would dead-letter the record.
+    let url = url("&jms.redeliveryPolicy.maximumRedeliveries=0");
+    for deployment in 1..=4 {
+        let app = start(&url, listener.clone()).await;
+        if deployment == 1 {
+            send_keyed(&app, "deployed", 0).await;
+        }
+        wait_until("the handler runs", || *RUNS.lock() == deployment).await;
+        assert_eq!(or_timeout(app.stop()).await.abandoned.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn single_worker_continues_with_other_keys_during_a_long_retry() {
+    static HANDLED: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    let handler = async |number: u32| -> anyhow::Result<()> {
+        anyhow::ensure!(number != 3, "down");
+        HANDLED.lock().push(number);
+        Ok(())
+    };
+    let listener = ListenerDef::new("passed", handler).queue("passed");
+    let app = start(&url("&jms.redeliveryPolicy.initialRedeliveryDelay=3600000"), listener).await;
+    for number in 0..100 {
+        send_keyed(&app, "passed", number).await;
+    }
+    wait_until("the other keys are handled", || HANDLED.lock().len() >= 90).await;
+    or_timeout(app.stop()).await;
+    assert!(HANDLED.lock().iter().all(|number| number % KEYS != 3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn partitions_move_between_applications_without_loss_repetition_or_reordering() {
     static HANDLED: Mutex<Vec<(&str, u32)>> = Mutex::new(Vec::new());
     let listener = |name: &'static str| {

@@ -110,7 +110,7 @@ pub(crate) fn queue(name: &str) -> Destination {
 }
 
 pub(crate) async fn send(session: &Session, name: &str, text: &str) -> Result<(), corriere_core::Error> {
-    session.send(&queue(name), &Message::text(text), &SendOptions::default()).await.map(drop)
+    session.send(&queue(name), &Message::from_text(text), &SendOptions::default()).await.map(drop)
 }
 
 pub(crate) async fn next_text(consumer: &Consumer) -> String {

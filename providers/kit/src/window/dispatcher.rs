@@ -9,7 +9,7 @@ use corriere_core::attempts::FailureOutcome;
 use corriere_core::provider::{
     Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, Subscribe,
 };
-use corriere_core::{RedeliveryPolicy, SessionId, SubscriptionId};
+use corriere_core::{Clock, RedeliveryPolicy, SessionId, SubscriptionId};
 use tokio::time::Instant;
 
 use super::backlog::{Backlog, Entry};
@@ -224,13 +224,16 @@ impl<T> Window<T> {
         let entries =
             consumer.delivered.extract_if(ack.first..=ack.last, |_, _| true).map(|(_, entry)| entry);
         match &ack.kind {
-            AckKind::Standard
-            | AckKind::Durable
-            | AckKind::Individual
-            | AckKind::Expired
-            | AckKind::Unmatched => {
+            AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
                 for entry in entries {
                     self.backlog.finish(entry);
+                }
+            }
+            AckKind::Expired => {
+                for entry in entries {
+                    let expiration = entry.incoming.message.headers().expiration.unwrap_or_default();
+                    let cause = format!("expired {:?} ago", Clock::system().now().since(expiration));
+                    self.backlog.reject(entry, Cause::failure(cause));
                 }
             }
             AckKind::Poison { cause } => {
@@ -252,12 +255,16 @@ impl<T> Window<T> {
                         continue;
                     };
                     let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
-                    if !consumer.policy.non_blocking {
+                    let has_key = entry.incoming.key.is_some();
+                    if consumer.policy.blocks_consumer(cause.kind, has_key) {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
                         if matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken) {
                             consumer.throttled.push((due, entry.arrival));
                         }
-                    } else if matches!(outcome, FailureOutcome::Counted(_)) && entry.incoming.key.is_none() {
+                    } else if consumer.policy.non_blocking
+                        && !has_key
+                        && matches!(outcome, FailureOutcome::Counted(_))
+                    {
                         self.backlog.retries.push((due, entry.arrival));
                     }
                     self.backlog.delay(entry, due);
@@ -277,6 +284,16 @@ impl<T> Window<T> {
             }
         }
         self.assign_ready();
+        if self.backlog.is_full()
+            && self.backlog.next_redelivery().is_some()
+            && let Some(destination) = self.unreported_overflow.take()
+        {
+            tracing::warn!(
+                %destination,
+                waiting = self.backlog.waiting(),
+                "too many messages wait for retries in this process; the others now wait behind them"
+            );
+        }
     }
 
     pub(super) fn assign_ready(&mut self) {

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Dispatch, Subscribe};
-use corriere_core::{ConnectionId, Message, Selector, SubscriptionId};
+use corriere_core::{ConnectionId, Destination, Message, Selector, SubscriptionId};
 
 use self::backlog::Backlog;
 use self::dispatcher::Consumer;
@@ -84,6 +84,8 @@ pub struct Window<T> {
     has_removed_suspect: bool,
     /// The consumer and the delivery number of the latest suspect.
     suspect: Option<(SubscriptionId, u64)>,
+    /// The destination to name in the one warning that retries have filled the window.
+    unreported_overflow: Option<Destination>,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -100,6 +102,7 @@ impl<T> Window<T> {
             is_held_up: false,
             has_removed_suspect: false,
             suspect: None,
+            unreported_overflow: Some(subscribe.destination.clone()),
             backlog: Backlog::new(),
             dispatched: Vec::new(),
         }

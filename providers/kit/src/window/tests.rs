@@ -34,7 +34,7 @@ fn window(is_exclusive: bool) -> Window<&'static str> {
 /// Pushes messages whose key is their first letter.
 fn push(window: &mut Window<&'static str>, texts: &[&'static str]) {
     for text in texts {
-        window.push(Incoming::new(*text, Message::text(*text)).with_key(&text[..1]));
+        window.push(Incoming::new(*text, Message::from_text(*text)).with_key(&text[..1]));
     }
 }
 
@@ -79,7 +79,7 @@ fn key_waits_for_its_delayed_message() {
 #[test]
 fn exhausted_message_is_acknowledged_and_frees_its_key_only_after_its_dead_letter() {
     let mut window = window(false);
-    window.push(Incoming { failures: 7, ..Incoming::new("a1", Message::text("a1")).with_key("a") });
+    window.push(Incoming { failures: 7, ..Incoming::new("a1", Message::from_text("a1")).with_key("a") });
     push(&mut window, &["a2"]);
     assert!(window.dispatched.is_empty() && window.backlog.acks.is_empty());
     let arrival = window.backlog.new_dead_letters[0];
@@ -134,7 +134,7 @@ fn delay_for_a_full_destination_ends_with_its_consumer() {
 fn only_the_oldest_often_requeued_message_is_dead_lettered_and_the_others_run_alone() {
     let mut window = window(false);
     for (text, requeues) in [("crasher", 27), ("a", 27), ("b", 27), ("new", 0)] {
-        window.push(Incoming { requeues, ..Incoming::new(text, Message::text(text)) });
+        window.push(Incoming { requeues, ..Incoming::new(text, Message::from_text(text)) });
     }
     assert_eq!(window.backlog.new_dead_letters, [1]);
     window.backlog.finish_dead_letter(1);

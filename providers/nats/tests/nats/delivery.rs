@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
 use corriere_core::provider::LagGauge;
-use corriere_core::{Message, Schedule};
+use corriere_core::{Clock, Message, Schedule, SendOptions};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use tokio::runtime::Runtime;
@@ -22,7 +22,7 @@ async fn held_message_is_extended_until_it_is_acknowledged() {
     let session = connect(&format!("{}?nats.ackWait=1000", nats.url())).await.unwrap();
     let client = native(&nats).await.client();
     let mut settlements = client.subscribe("$JS.ACK.>").await.unwrap();
-    send(&session, "q", &Message::text("slow")).await.unwrap();
+    send(&session, "q", &Message::from_text("slow")).await.unwrap();
     let consumer = consume(&session, "q").await.unwrap();
     let delivery = next(&consumer).await;
     for _ in 0..5 {
@@ -40,7 +40,7 @@ async fn consumer_and_delayed_topic_message_survive_a_server_restart() {
     // On a slow machine, the restart takes longer than the provider reconnects by itself.
     let session = connect(&format!("failover:({})", nats.url())).await.unwrap();
     let consumer = session.create_shared_durable_consumer(&destination("topic://t"), "s").await.unwrap();
-    let mut message = Message::text("delayed");
+    let mut message = Message::from_text("delayed");
     Schedule::after(Duration::from_secs(1)).apply_to(&mut message);
     send(&session, "topic://t", &message).await.unwrap();
     nats.kill(0);
@@ -65,12 +65,12 @@ async fn lasting_outage_ends_the_connection() {
 async fn deleted_stream_is_created_again_and_ends_the_connections_of_its_consumers() {
     let nats = Nats::start(1, "");
     let session = connect(&nats.url()).await.unwrap();
-    send(&session, "q", &Message::text("deleted")).await.unwrap();
+    send(&session, "q", &Message::from_text("deleted")).await.unwrap();
     let consumer = consume(&connect(&nats.url()).await.unwrap(), "q").await.unwrap();
     native(&nats).await.delete_stream("corriere-queue-q").await.unwrap();
     // The first send has to be repeated, and the others must not overtake it.
     let texts = ["a", "b", "c", "d", "e"];
-    let messages = texts.map(Message::text);
+    let messages = texts.map(Message::from_text);
     try_join_all(messages.iter().map(|message| send(&session, "q", message))).await.unwrap();
     wait_until(async || consumer.receive().await.is_err()).await;
     let consumer = consume(&session, "q").await.unwrap();
@@ -85,7 +85,7 @@ async fn oversized_message_is_rejected_but_one_at_the_limit_can_be_dead_lettered
     let nats = Nats::start(1, "max_payload: 4096");
     let session =
         connect(&format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url())).await.unwrap();
-    assert_fails(send(&session, "q", &Message::bytes(vec![0; 4096])).await, "`max_payload` is 4096");
+    assert_fails(send(&session, "q", &Message::from_bytes(vec![0; 4096])).await, "`max_payload` is 4096");
 
     let consumer = consume(&session, "q").await.unwrap();
     native(&nats).await.publish("q", vec![0; 4096].into()).await.unwrap().await.unwrap();
@@ -114,7 +114,7 @@ async fn lag_is_the_number_of_undelivered_messages() {
     let nats = Nats::start(1, "");
     let (session, queue) = (connect(&nats.url()).await.unwrap(), destination("lagging"));
     for _ in 0..3 {
-        send(&session, queue.name(), &Message::text("m")).await.unwrap();
+        send(&session, queue.name(), &Message::from_text("m")).await.unwrap();
     }
     let _consumer = session.create_consumer_with_prefetch(&queue, 0).await.unwrap();
     wait_until(async || LagGauge::all().contains(&(queue.clone(), "".into(), 3))).await;
@@ -126,7 +126,7 @@ async fn messages_of_a_crashed_process_come_first() {
     let nats = Nats::start(1, "");
     let session = connect(&nats.url()).await.unwrap();
     for text in ["a", "b", "c"] {
-        send(&session, "q", &Message::text(text)).await.unwrap();
+        send(&session, "q", &Message::from_text(text)).await.unwrap();
     }
     let name = "corriere-queue-q";
     let stream = native(&nats).await.get_stream(name).await.unwrap();
@@ -152,7 +152,7 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
     let session = connect(&url).await.unwrap();
     for text in ["healthy", "crasher", "prefetched"] {
-        send(&session, "q", &Message::text(text)).await.unwrap();
+        send(&session, "q", &Message::from_text(text)).await.unwrap();
     }
     let name = "corriere-queue-q";
     let stream = native(&nats).await.get_stream(name).await.unwrap();
@@ -186,4 +186,20 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     session.connection().close().await.unwrap();
     let metadata = stream.consumer_info(name).await.unwrap().config.metadata;
     assert!(!metadata.keys().any(|key| key.starts_with("corriere")), "{metadata:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn expired_message_is_dead_lettered() {
+    let nats = Nats::start(1, "");
+    let session = connect(&nats.url()).await.unwrap();
+    let (clock, time_to_live) = (Clock::system(), Duration::from_millis(1));
+    let options = SendOptions::default().with_time_to_live(time_to_live);
+    session.send(&destination("q"), &Message::from_text("stale"), &options).await.unwrap();
+    clock.sleep_until(clock.now().saturating_add(time_to_live)).await;
+    send(&session, "q", &Message::from_text("fresh")).await.unwrap();
+
+    let consumer = consume(&session, "q").await.unwrap();
+    assert_eq!(next_text(&consumer).await, "fresh");
+    assert_eq!(next_text(&consume(&session, "DLQ.q").await.unwrap()).await, "stale");
 }

@@ -31,7 +31,7 @@ async fn native_client_requests_and_replies_with_plain_messages() {
     let request = next(&consumer).await.into_message();
     assert_eq!(request.as_text().unwrap(), Some("{}"));
     assert_eq!(request.properties().get("_type"), Some(&Value::from("shop.Order")));
-    let mut reply = Message::text("Köln");
+    let mut reply = Message::from_text("Köln");
     reply.set_property("count", 3).unwrap();
     let temporary = session.create_temporary_queue().await.unwrap();
     reply.headers_mut().reply_to = Some(temporary.destination().clone());
@@ -44,7 +44,7 @@ async fn native_client_requests_and_replies_with_plain_messages() {
     let subject = headers.get("jms-reply-subject").unwrap().to_string();
     jetstream.client().publish(subject, "thanks".into()).await.unwrap();
     let consumer = session.create_consumer(temporary.destination()).await.unwrap();
-    assert_eq!(next(&consumer).await.message().body(), Message::bytes("thanks").body());
+    assert_eq!(next(&consumer).await.message().body(), Message::from_bytes("thanks").body());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,7 +56,7 @@ async fn existing_stream_is_used_as_it_is_and_none_is_created() {
     let session =
         connect(&format!("{}?nats.createStreams=false&nats.topicPrefix=", nats.url())).await.unwrap();
     let subscriber = consume(&session, "topic://shop.*").await.unwrap();
-    let mut message = Message::text("m");
+    let mut message = Message::from_text("m");
     send(&session, "shop.orders", &message).await.unwrap();
     assert_eq!(next_text(&subscriber).await, "m");
     assert_eq!(next_text(&consume(&session, "shop.orders").await.unwrap()).await, "m");

@@ -25,7 +25,7 @@ async fn user_logs_in_with_a_password_and_is_told_the_missing_permission() {
         |user: &str, password: &str| format!("{}?jms.userName={user}&jms.password={password}", nats.url());
     assert_fails(connect(&url("admin", "wrong")).await, "access denied");
     let consumer = consume(&connect(&url("admin", "a")).await.unwrap(), "orders").await.unwrap();
-    let (sender, message) = (connect(&url("sender", "s")).await.unwrap(), Message::text("m"));
+    let (sender, message) = (connect(&url("sender", "s")).await.unwrap(), Message::from_text("m"));
     assert_fails(send(&sender, "secrets", &message).await, "may not publish to `secrets`");
     assert_fails(consume(&sender, "orders").await, "may not publish to `$JS.API.STREAM.NAMES`");
     send(&sender, "orders", &message).await.unwrap();
@@ -45,7 +45,7 @@ async fn token_logs_in_over_tls_if_the_certificate_is_trusted() {
     assert_fails(connect(&format!("{url}?jms.password=secret")).await, "UnknownIssuer");
     assert_fails(connect(&format!("{url}?tls.ca={pem}&jms.password=wrong")).await, "access denied");
     let session = connect(&format!("{url}?tls.ca={pem}&jms.password=secret")).await.unwrap();
-    send(&session, "q", &Message::text("m")).await.unwrap();
+    send(&session, "q", &Message::from_text("m")).await.unwrap();
 }
 
 fn jwt(issuer: &KeyPair, subject: &KeyPair, mut claims: Value) -> String {
@@ -86,5 +86,5 @@ async fn user_logs_in_with_a_credentials_file() {
         user.seed().unwrap(),
     );
     fs::write(&file, credentials).unwrap();
-    send(&connect(&url).await.unwrap(), "q", &Message::text("m")).await.unwrap();
+    send(&connect(&url).await.unwrap(), "q", &Message::from_text("m")).await.unwrap();
 }

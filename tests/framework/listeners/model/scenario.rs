@@ -12,6 +12,7 @@ pub(super) struct Scenario {
     ack: &'static str,
     concurrency: &'static str,
     prefetch: Option<u32>,
+    non_blocking: Option<bool>,
     full_policy: &'static str,
     /// The `max_messages` of the queue that receives all outputs.
     capacity: u64,
@@ -85,6 +86,7 @@ impl Scenario {
             ),
             concurrency: pick(random, &["1", "1", "1", "1-3", "3-3"]),
             prefetch: pick(random, &[None, None, Some(1), Some(8), Some(100), Some(100)]),
+            non_blocking: None,
             full_policy: pick(random, &["block", "block", "fail"]),
             capacity: pick(random, &[3, 3, 3, 1_000]),
             scripts: Vec::new(),
@@ -128,6 +130,10 @@ impl Scenario {
             }
             scenario.scripts.push(script);
         }
+        if has_groups {
+            // A group keeps its order whatever this setting says.
+            scenario.non_blocking = pick(random, &[None, Some(false), Some(true)]);
+        }
         scenario
     }
 
@@ -135,7 +141,7 @@ impl Scenario {
     /// protects their order. [`Self::generate`] rarely combines all of this.
     pub(super) fn generate_back_pressure(seed: u64) -> Self {
         let random = &mut Random::new(seed);
-        let mut scenario = Self { concurrency: "1", capacity: 3, ..Self::generate(seed) };
+        let mut scenario = Self { concurrency: "1", capacity: 3, non_blocking: None, ..Self::generate(seed) };
         scenario.scripts.truncate(15);
         for script in &mut scenario.scripts {
             (script.group, script.failures, script.failure) = (None, 0, Failure::Error);
@@ -175,7 +181,10 @@ impl Scenario {
             // This outlasts a pause or a stop.
             return "15s";
         }
-        // A message's own failure holds back later messages only while the consumer stays open.
+        if self.scripts.iter().all(|script| script.group.is_some()) {
+            return "1s";
+        }
+        // An ungrouped message's own failure holds back later messages only while the consumer stays open.
         let keeps_consumer =
             self.has_one_worker() && self.faults.iter().all(|(_, fault)| fault.interruption.is_none());
         if keeps_consumer { "1s" } else { "0s" }
@@ -198,6 +207,9 @@ impl Scenario {
             ack = '{ack}'
             concurrency = '{concurrency}'\n"
         );
+        if let Some(non_blocking) = self.non_blocking {
+            text += &format!("redelivery.non_blocking = {non_blocking}\n");
+        }
         if let Some(prefetch) = self.prefetch {
             text += &format!("prefetch = {prefetch}\n");
         }

@@ -62,7 +62,7 @@ async fn ack_by_message_id_selects_one_of_two_messages_with_the_same_preserved_i
     let mut peer = Peer::stomp(server.url()).await;
     peer.send("/queue/q", &["0"]).await;
     let messages = [1, 2].map(|sequence| {
-        let mut message = Message::text(sequence.to_string());
+        let mut message = Message::from_text(sequence.to_string());
         let headers = message.headers_mut();
         headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
@@ -89,7 +89,7 @@ async fn ack_without_a_subscription_selects_one_of_two_queues_with_the_same_pres
     let mut last_id = String::new();
     for (sequence, name) in [(1, "a"), (2, "b")] {
         peer.request(&format!("SUBSCRIBE\ndestination:/queue/{name}\nack:client")).await;
-        let mut message = Message::text(name);
+        let mut message = Message::from_text(name);
         let headers = message.headers_mut();
         headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
         headers.preserved_id = Some("ID:AMQP_ULONG:1".into());

@@ -77,7 +77,7 @@ async fn jmsx_user_id_is_set_only_from_an_authenticated_user_name() {
         let app = start("user-id", &format!("listen = ['nio://127.0.0.1:0']\n{keys}")).await;
         let connection = connect(&app, credentials).await.unwrap();
         let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-        let mut message = Message::text("hello");
+        let mut message = Message::from_text("hello");
         message.set_property("JMSXUserID", "forged").unwrap();
         session.send(&queue("orders"), &message, &SendOptions::default()).await.unwrap();
         let delivery = next(&session.create_consumer(&queue("orders")).await.unwrap()).await;

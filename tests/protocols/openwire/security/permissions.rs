@@ -57,7 +57,7 @@ async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
                 assert_eq!(is_allowed(session.create_browser(&destination).await), read, "{user} {name}");
             }
             assert_eq!(is_allowed(session.create_producer(Some(&destination)).await), write, "{user} {name}");
-            let sent = session.send(&destination, &Message::text("x"), &SendOptions::default()).await;
+            let sent = session.send(&destination, &Message::from_text("x"), &SendOptions::default()).await;
             assert_eq!(is_allowed(sent), write, "{user} {name}");
             let exists = app.broker().unwrap().destinations().contains(&destination);
             assert!(read || write || !exists, "denied operations of {user} created {name}");
@@ -79,7 +79,7 @@ async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     let admin_consumer = admin_session.create_consumer(&dead_letters).await.unwrap();
     let session = guest.create_session(AcknowledgeMode::Transacted).await.unwrap();
     let expiring = SendOptions::default().with_time_to_live(Duration::from_millis(50));
-    session.send(&source, &Message::text("expired"), &expiring).await.unwrap();
+    session.send(&source, &Message::from_text("expired"), &expiring).await.unwrap();
     send_text(&session, &source, "failed").await;
     session.commit().await.unwrap();
     assert_eq!(text(next(&admin_consumer).await.message()), "expired");
@@ -246,7 +246,7 @@ async fn sending_as_a_bridge_needs_the_admin_permission() {
     peer.request(login(&peer, "guest")).await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    let mut forged = Message::text("forged");
+    let mut forged = Message::from_text("forged");
     forged.set_property(BRIDGE_DUPLICATE_ID, "ID:alice:1").unwrap();
     for (name, is_admin) in [("TEST.Q", false), ("GUEST.A", true)] {
         let mut message = peer.message(&(&queue(name)).into(), &forged, true);

@@ -28,7 +28,7 @@ async fn session_of(app: &Application, user: &str) -> Session {
 }
 
 async fn schedule(session: &Session, to: &Destination) -> Result<(), Error> {
-    let mut message = Message::text("x");
+    let mut message = Message::from_text("x");
     Schedule::after(Duration::from_secs(1_000_000)).apply_to(&mut message);
     session.send(to, &message, &SendOptions::default()).await.map(drop)
 }
@@ -223,7 +223,7 @@ async fn retry_pays_for_the_queues_that_it_creates() {
     let eve = session_of(&app, "eve").await;
     let admin = AdminClient::new(&app).as_user("eve", PASSWORD);
     for (origin, status) in [("first", 200), ("second", 429)] {
-        let mut message = Message::text("x");
+        let mut message = Message::from_text("x");
         message.set_property("dlqOriginalDestination", origin).unwrap();
         eve.send(&queue("dead"), &message, &SendOptions::default()).await.unwrap();
         assert_eq!(admin.call("POST queues/dead/retry", "{}").0, status);

@@ -26,7 +26,8 @@ async fn session(app: &Application, user: &str) -> Session {
 async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
     let app = start("routing-permissions", CONFIG).await;
     let session = session(&app, "alice").await;
-    let sent = session.send(&queue("shop.a,shop.secret"), &Message::text("x"), &SendOptions::default()).await;
+    let sent =
+        session.send(&queue("shop.a,shop.secret"), &Message::from_text("x"), &SendOptions::default()).await;
     assert_fails(sent, "no write permission on queue://shop.secret (rule `secret`)");
     for (name, reason) in [
         ("shop.a,shop.secret", "rule `secret`"),

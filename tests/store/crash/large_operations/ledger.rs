@@ -62,7 +62,7 @@ impl Ledger {
 
     pub(super) fn create(&mut self, to: &Destination, producer: u64, is_persistent: bool) -> (u64, Message) {
         self.records.push(Record { producer, is_persistent, state: State::Uncommitted, deliveries: 0 });
-        let (sequence, mut message) = (self.records.len() as u64, Message::text("m"));
+        let (sequence, mut message) = (self.records.len() as u64, Message::from_text("m"));
         let headers = message.headers_mut();
         headers.destination = Some(to.clone());
         headers.message_id = Some(MessageId { producer: format!("ID:producer-{producer}").into(), sequence });

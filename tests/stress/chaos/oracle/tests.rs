@@ -51,7 +51,7 @@ fn client(label: &str) -> Arc<Link> {
 }
 
 fn message(name: MessageKey, count: u32) -> Message {
-    let mut message = Message::text(format!("{} {} and more", name.producer, name.number));
+    let mut message = Message::from_text(format!("{} {} and more", name.producer, name.number));
     message.headers_mut().delivery_count = count;
     message
 }

@@ -191,7 +191,7 @@ fn message_id_of_every_type_is_preserved_and_returns_as_a_correlation_id() {
         assert_eq!(request.headers().jms_message_id().as_deref(), Some(expected));
         assert_eq!(request.headers().correlation_id, None);
 
-        let mut reply = Message::text("");
+        let mut reply = Message::from_text("");
         reply.headers_mut().preserved_id = Some(expected.into());
         reply.headers_mut().correlation_id = Some(expected.into());
         let delivered = deliver(&reply);
@@ -217,7 +217,7 @@ fn application_can_copy_every_property_of_an_amqp_message() {
             map.char('é'.into());
         });
     }));
-    let mut copy = Message::text("");
+    let mut copy = Message::from_text("");
     for (name, value) in message.properties().iter() {
         copy.set_property(name, value.clone()).unwrap();
     }

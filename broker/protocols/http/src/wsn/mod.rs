@@ -127,7 +127,7 @@ pub fn fuzz(data: &[u8]) {
     match operation {
         Ok(Operation::Notify(notifications)) => {
             for (topic, payload) in notifications {
-                let notification = response::notification("", &topic, &Message::text(payload));
+                let notification = response::notification("", &topic, &Message::from_text(payload));
                 if let Err(error) = xml::parse(&response::Reply::notify(notification).element(), 1) {
                     // The elements around the payload add declarations.
                     assert!(error.to_string().contains("namespaces exceed"), "{error}");
@@ -142,7 +142,7 @@ pub fn fuzz(data: &[u8]) {
 }
 
 fn to_message((topic, payload): (Destination, String)) -> Message {
-    let mut message = Message::text(payload);
+    let mut message = Message::from_text(payload);
     message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, "application/xml".into());
     message.headers_mut().destination = Some(topic);
     message

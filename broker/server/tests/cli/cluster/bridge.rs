@@ -23,7 +23,7 @@ async fn send(brokers: &[String], numbers: Range<usize>) {
     let session = open_session(&failover(brokers), AcknowledgeMode::Auto).await;
     let queue = Destination::queue(QUEUE).unwrap();
     for number in numbers {
-        session.send(&queue, &Message::text(number.to_string()), &SendOptions::default()).await.unwrap();
+        session.send(&queue, &Message::from_text(number.to_string()), &SendOptions::default()).await.unwrap();
     }
     _ = session.connection().close().await;
 }

@@ -95,7 +95,7 @@ async fn forward(factory: ConnectionFactory) {
     let consumer = session.create_consumer(&Destination::queue("pipeline.rust").unwrap()).await.unwrap();
     let next = Destination::queue("pipeline.amqp").unwrap();
     while let Some(delivery) = consumer.receive().await.unwrap() {
-        let message = Message::text(delivery.message().as_text().unwrap().unwrap().to_owned());
+        let message = Message::from_text(delivery.message().as_text().unwrap().unwrap().to_owned());
         session.send(&next, &message, &SendOptions::default()).await.unwrap();
         // After a failure, the message has either moved or will be redelivered.
         _ = session.commit().await;

@@ -96,7 +96,7 @@ fn append(stored: u64, bytes: usize) -> StoreOperation {
         stored: StoredId(stored),
         recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         reason: EnqueueReason::Sent,
-        message: Arc::new(Message::text("x".repeat(bytes))),
+        message: Arc::new(Message::from_text("x".repeat(bytes))),
         transaction: None,
         delivery_time: None,
     }

@@ -284,7 +284,7 @@ proptest! {
 #[test]
 fn delivery_count_header_is_not_written_to_the_journal() {
     let mut journal = Journal::new(8_192);
-    let received = Message::text("x").received(7);
+    let received = Message::from_text("x").received(7);
     let StoreOperation::Append { stored, recipients, reason: enqueue_reason, .. } = append(1, 0) else {
         unreachable!()
     };

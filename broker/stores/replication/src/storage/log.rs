@@ -232,7 +232,7 @@ impl Log {
             stored,
             recipients: Arc::clone(&self.0.queue),
             reason: EnqueueReason::MovedIn,
-            message: Arc::new(Message::bytes(body)),
+            message: Arc::new(Message::from_bytes(body)),
             delivery_time: None,
             transaction: None,
         })

@@ -45,7 +45,10 @@ fn send(id: u64, transaction: Option<StoreTransaction>) -> Entry {
         stored: StoredId(id),
         recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         reason: EnqueueReason::Sent,
-        message: Arc::new(Message::bytes(vec![id as u8; if id.is_multiple_of(5) { 20_000 } else { 9_000 }])),
+        message: Arc::new(Message::from_bytes(vec![
+            id as u8;
+            if id.is_multiple_of(5) { 20_000 } else { 9_000 }
+        ])),
         delivery_time: None,
         transaction,
     };

@@ -62,7 +62,7 @@ fn write(store: &dyn MessageStore, operation: StoreOperation) -> bool {
 fn add_old_message(cluster: &Cluster, index: usize) -> Id {
     let (id, files) = (Id { producer: 99, number: 1 }, Arc::new(cluster.machines[index].files.clone()));
     let journal = JournalStore::open(files, cluster.journal.clone()).unwrap();
-    assert!(write(&journal, append(1, Message::text(body(id)), None)));
+    assert!(write(&journal, append(1, Message::from_text(body(id)), None)));
     journal.close().unwrap();
     id
 }
@@ -105,7 +105,7 @@ fn schedules_and_duplicate_ids_survive_the_loss_of_the_leader() {
     let session = run(open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Client));
     let (queue, options) = (Destination::queue("orders").unwrap(), SendOptions::default());
     let send = |message: &Message| _ = run(session.send(&queue, message, &options)).unwrap();
-    let (mut once, mut scheduled) = (Message::text("once"), Message::text("scheduled"));
+    let (mut once, mut scheduled) = (Message::from_text("once"), Message::from_text("scheduled"));
     once.set_property(DUPLICATE_ID, "order-1").unwrap();
     Schedule::after(delay).apply_to(&mut scheduled);
     send(&scheduled);
@@ -114,7 +114,7 @@ fn schedules_and_duplicate_ids_survive_the_loss_of_the_leader() {
     let leader = cluster.settle();
     cluster.wipe(leader);
     send(&once);
-    send(&Message::text("plain"));
+    send(&Message::from_text("plain"));
     cluster.clock.advance(delay);
     let consumer = run(session.create_consumer(&queue)).unwrap();
     let (mut ids, mut texts) = (BTreeSet::new(), Vec::new());
@@ -385,12 +385,12 @@ fn operation_that_no_replica_could_store_fails_only_its_transaction() {
     let cluster = Cluster::new("oversized", 1);
     let (node, store) = lead(&cluster);
     let transaction = StoreTransaction::Local(ConnectionId::unique(), 1);
-    let mut oversized = Message::text("order");
+    let mut oversized = Message::from_text("order");
     oversized.set_property("JMSXUserID", "x".repeat(20_000)).unwrap();
-    assert!(write(&store, append(1, Message::text("order"), Some(transaction.clone()))));
+    assert!(write(&store, append(1, Message::from_text("order"), Some(transaction.clone()))));
     assert!(!write(&store, append(2, oversized, Some(transaction.clone()))));
     assert!(!write(&store, StoreOperation::Commit(transaction)));
-    assert!(write(&store, append(3, Message::text("order"), None)));
+    assert!(write(&store, append(3, Message::from_text("order"), None)));
     drop(store);
     let recovered = RUNTIME.block_on(node.lead()).unwrap().open(Box::new(drop)).unwrap().recovered;
     assert_eq!(Vec::from_iter(recovered.queues[0].messages.iter().map(|it| it.stored)), [StoredId(3)]);
@@ -405,7 +405,7 @@ fn leader_answers_while_its_broker_is_busy_with_a_confirmation() {
         enter.send(()).unwrap();
         _ = released.recv();
     });
-    store.write(vec![append(1, Message::text("order"), None)].into(), completion);
+    store.write(vec![append(1, Message::from_text("order"), None)].into(), completion);
     entered.recv_timeout(DEADLINE).unwrap();
     wait_until("the leader answers", || RUNTIME.block_on(cluster.operator().status()).is_ok());
     drop(release);
@@ -418,7 +418,7 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
     store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
     for stored in 1..=60 {
-        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
     }
     assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
     assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
@@ -433,8 +433,8 @@ fn leader_compacts_a_full_store_without_waiting_for_the_cleanup_interval() {
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
     store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
     for stored in 1..=60 {
-        assert!(write(&store, append(2 * stored, Message::bytes(vec![1; 10_000]), None)));
-        assert!(write(&store, append(2 * stored + 1, Message::text("stays"), None)));
+        assert!(write(&store, append(2 * stored, Message::from_bytes(vec![1; 10_000]), None)));
+        assert!(write(&store, append(2 * stored + 1, Message::from_text("stays"), None)));
     }
     assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
     for stored in 1..=60 {
@@ -451,14 +451,14 @@ fn full_store_rejects_the_copies_of_a_repeating_schedule() {
     let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
     store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
     let copy = |stored| {
-        let mut operation = append(stored, Message::text("tick"), None);
+        let mut operation = append(stored, Message::from_text("tick"), None);
         if let StoreOperation::Append { reason, .. } = &mut operation {
             *reason = EnqueueReason::Copied;
         }
         write(&store, operation)
     };
     for stored in 1..=60 {
-        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
     }
     assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
     assert!(!copy(61));
@@ -480,7 +480,7 @@ fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
     store.open(Box::new(watcher)).unwrap();
     store.report_reserve();
     for stored in 1..=45 {
-        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+        assert!(write(&store, append(stored, Message::from_bytes(vec![1; 10_000]), None)));
     }
     assert_eq!(events.recv_timeout(DEADLINE), Ok(Some(128 << 10)));
     assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));

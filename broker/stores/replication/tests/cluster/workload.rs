@@ -143,7 +143,7 @@ pub(crate) async fn open_session(factory: &ConnectionFactory, mode: AcknowledgeM
 }
 
 async fn send(session: &Session, queue: &str, id: Id) -> Result<(), Error> {
-    let (queue, message) = (Destination::queue(queue).unwrap(), Message::text(body(id)));
+    let (queue, message) = (Destination::queue(queue).unwrap(), Message::from_text(body(id)));
     session.send(&queue, &message, &SendOptions::default()).await.map(drop)
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn send_bulk(brokers: &[String], bytes: usize) -> JoinHandle<()> {
     let factory = failover(brokers);
     RUNTIME.spawn(async move {
         let session = open_session(&factory, AcknowledgeMode::Auto).await;
-        let (queue, message) = (Destination::queue("bulk").unwrap(), Message::bytes(vec![7; bytes]));
+        let (queue, message) = (Destination::queue("bulk").unwrap(), Message::from_bytes(vec![7; bytes]));
         session.send(&queue, &message, &SendOptions::default()).await.unwrap();
         _ = session.connection().close().await;
     })

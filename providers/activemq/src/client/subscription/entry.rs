@@ -23,6 +23,8 @@ pub(super) struct UnackedMessage {
     pub(super) is_last_attempt: bool,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
+    /// Whether all later messages wait until `not_before`.
+    pub(super) blocks_consumer: bool,
     /// The delivery number that was assigned when the message was last delivered.
     pub(super) number: u64,
     pub(super) was_delivered: bool,
@@ -38,6 +40,7 @@ impl UnackedMessage {
             attempts,
             is_last_attempt,
             not_before: None,
+            blocks_consumer: false,
             number: 0,
             was_delivered: false,
         }
@@ -58,6 +61,7 @@ impl UnackedMessage {
             }
             _ => None,
         };
+        self.blocks_consumer = policy.blocks_consumer(cause.kind, self.message.group_id().is_some());
         outcome
     }
 }

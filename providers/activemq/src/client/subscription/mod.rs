@@ -10,13 +10,14 @@
 
 mod entry;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::FailureOutcome;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{Cause, Confirmer, Dispatch};
+use corriere_core::redelivery::RetryScope;
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
@@ -24,6 +25,10 @@ use self::entry::UnackedMessage;
 use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
+
+/// The number of messages that may wait in a listener's consumer for a retry, beyond its prefetch window.
+const MAX_WAITING_MESSAGES: usize = 1_000;
+const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 
 /// The client-side state of a consumer or queue browser.
 #[derive(Debug)]
@@ -50,6 +55,10 @@ pub(super) struct Subscription {
     in_progress: usize,
     /// The number of messages by which DELIVERED acks have extended the prefetch window on the broker.
     extended: usize,
+    /// The number of messages that wait for a retry, their own or their group's, and must not use up the window.
+    waiting: usize,
+    /// Whether more messages have waited than the limits allow, which is logged once.
+    has_overflowed: bool,
     epoch: u32,
     /// The number of redelivery requests sent to a Corriere broker. The broker stamps each dispatch with its
     /// own copy of this number, which lets the client detect stale dispatches.
@@ -131,6 +140,8 @@ impl Subscription {
             delivered_up_to: 0,
             in_progress: 0,
             extended: 0,
+            waiting: 0,
+            has_overflowed: false,
             epoch: 0,
             broker_epoch: 0,
             is_closed: false,
@@ -195,17 +206,55 @@ impl Subscription {
     }
 
     fn next_ready(&self, now: impl Fn() -> Instant) -> Option<u64> {
-        let is_due = |arrival: &u64| {
-            self.unacked
-                .get(*arrival)
-                .is_some_and(|entry| entry.not_before.is_none_or(|deadline| deadline <= now()))
-        };
-        if self.is_non_blocking() {
-            self.ready.iter().find(|arrival| is_due(arrival)).copied()
-        } else {
-            // A delayed message blocks all messages behind it.
-            self.ready.first().copied().filter(is_due)
+        let mut waiting_groups = HashSet::new();
+        for arrival in &self.ready {
+            let entry = self.unacked.get(*arrival)?;
+            if entry.not_before.is_none_or(|deadline| deadline <= now()) {
+                if waiting_groups.is_empty()
+                    || !entry.message.group_id().is_some_and(|it| waiting_groups.contains(it))
+                {
+                    return Some(*arrival);
+                }
+            } else if entry.blocks_consumer {
+                return None;
+            } else if self.is_listener() {
+                waiting_groups.extend(entry.message.group_id());
+            }
         }
+        None
+    }
+
+    fn is_listener(&self) -> bool {
+        matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
+    }
+
+    /// Counts the messages that a listener's other messages may pass. Call it after taking all deliveries. Returns
+    /// whether there are any.
+    pub(super) fn count_waiting(&mut self) -> bool {
+        self.waiting = 0;
+        if self.ready.is_empty() || !self.is_listener() {
+            return false;
+        }
+        let mut bytes = 0;
+        for entry in self.ready.iter().filter_map(|arrival| self.unacked.get(*arrival)) {
+            if entry.blocks_consumer {
+                self.waiting = 0;
+                break;
+            }
+            if self.waiting == MAX_WAITING_MESSAGES || bytes >= MAX_WAITING_BYTES {
+                if !std::mem::replace(&mut self.has_overflowed, true) {
+                    tracing::warn!(
+                        destination = ?self.destination,
+                        waiting = self.waiting,
+                        "too many messages wait for retries in this process; the others now wait behind them"
+                    );
+                }
+                break;
+            }
+            self.waiting += 1;
+            bytes += entry.message.size();
+        }
+        self.waiting > 0
     }
 
     fn is_non_blocking(&self) -> bool {
@@ -216,9 +265,12 @@ impl Subscription {
         self.ready.is_empty()
     }
 
-    /// Returns whether new messages must wait behind an undelivered message to preserve order. Always `false`
-    /// with non-blocking redelivery.
+    /// Returns whether new messages must wait behind an undelivered message to preserve order, or because too
+    /// many wait already.
     pub(super) fn is_blocked(&self) -> bool {
+        if self.is_listener() {
+            return self.ready.len() > self.waiting;
+        }
         !self.is_non_blocking() && !self.ready.is_empty()
     }
 
@@ -246,14 +298,15 @@ impl Subscription {
     pub(super) fn extend_window(&mut self) -> Option<(MessageId, usize)> {
         let Flow::Window { prefetch, extension } = self.flow else { return None };
         let bound = extension.map_or(usize::MAX, |bound| usize::try_from(bound).unwrap_or(usize::MAX));
-        let missing = self.in_progress.min(bound).saturating_sub(self.extended);
+        let missing = (self.in_progress.min(bound) + self.waiting).saturating_sub(self.extended);
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
         let is_due =
             missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
         if !is_due {
             return None;
         }
-        let last = self.last_in_progress()?;
+        let first_waiting = || Some(self.unacked.get(*self.ready.first()?)?.id.clone());
+        let last = self.last_in_progress().or_else(first_waiting)?;
         self.extended += missing;
         Some((last, missing))
     }
@@ -378,7 +431,13 @@ impl Subscription {
     /// Returns the broker sequence id of the last message that the application has received but not
     /// acknowledged. Returns -1 if there is no such message.
     pub(super) fn last_delivered(&self) -> i64 {
-        let last = self.unacked.iter().rfind(|(_, entry)| entry.was_delivered);
+        let last = if self.is_listener() {
+            // ActiveMQ counts an attempt for every message up to this one, also for those that wait behind a retry of
+            // their group and have never run.
+            self.unacked.iter().take_while(|(_, entry)| entry.was_delivered).last()
+        } else {
+            self.unacked.iter().rfind(|(_, entry)| entry.was_delivered)
+        };
         last.map_or(-1, |(_, entry)| entry.id.broker_sequence_id)
     }
 

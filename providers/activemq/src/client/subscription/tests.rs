@@ -38,7 +38,7 @@ fn windowed(prefetch: u32, extension: Option<u32>) -> Subscription {
 
 fn arrive(subscription: &mut Subscription, numbers: std::ops::RangeInclusive<i64>) {
     for number in numbers {
-        subscription.push(id(number), Message::text(number.to_string()), 0, false);
+        subscription.push(id(number), Message::from_text(number.to_string()), 0, false);
     }
 }
 

@@ -370,7 +370,7 @@ fn null_text_differs_from_empty_text() {
 #[test]
 fn message_and_transaction_ids_round_trip() {
     let to_wire = |id| {
-        let mut message = corriere_core::Message::text("order");
+        let mut message = corriere_core::Message::from_text("order");
         message.headers_mut().message_id = Some(id);
         Message::from_core(&message).unwrap().message_id.unwrap()
     };
@@ -399,7 +399,7 @@ fn message_and_transaction_ids_round_trip() {
 
 #[test]
 fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_sections() {
-    let mut message = corriere_core::Message::text("order");
+    let mut message = corriere_core::Message::from_text("order");
     message.headers_mut().message_id = "ID:bridge:1:1:7".parse().ok();
     message.headers_mut().preserved_id = Some("ID:shop:1:1:3".into());
     message.set_amqp_sections(Some("sections".into()));

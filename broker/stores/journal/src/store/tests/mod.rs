@@ -140,7 +140,7 @@ fn queue(name: &str) -> Destination {
 }
 
 fn message(stored: u64, bytes: usize) -> Arc<Message> {
-    let mut message = Message::bytes(vec![stored as u8; bytes]);
+    let mut message = Message::from_bytes(vec![stored as u8; bytes]);
     message.headers_mut().message_id = Some(MessageId { producer: "ID:p".into(), sequence: stored });
     Arc::new(message)
 }

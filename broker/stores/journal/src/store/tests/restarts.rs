@@ -211,7 +211,7 @@ fn recovery_restores_only_the_most_recently_active_producers() {
         TestStore::open(SimFileSystem::new(), JournalOptions { max_file_length: 1 << 20, ..options() })
             .unwrap();
     for stored in 1..=1_100 {
-        let mut message = Message::text("x");
+        let mut message = Message::from_text("x");
         message.headers_mut().message_id =
             Some(MessageId { producer: format!("ID:{stored}").into(), sequence: 5 });
         drop(submit(

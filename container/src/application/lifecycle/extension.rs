@@ -13,15 +13,17 @@ use std::future::pending;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::Clock;
+use corriere_core::{Clock, cargo_feature};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
 use tokio_util::sync::CancellationToken;
 
-use crate::application::{Application, Error};
-pub use crate::application::{NamedFactory, Signals, check_address, vm_name};
-use crate::config::{ConfigErrors, Configuration, Document};
+use super::Application;
+pub use super::signals::Signals;
+use crate::application::Error;
+pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
+use crate::config::{ConfigError, ConfigErrors, Configuration, Document, Location};
 use crate::observability::Health;
 
 /// A part of an application that another crate supplies. Register it with `inventory::submit!(&X as &dyn Extension)`.
@@ -72,6 +74,9 @@ pub struct Planned<'a> {
     pub configuration: &'a Configuration,
     /// The factories that the application will connect with. Empty under the test kit, which replaces their URLs.
     pub factories: &'a [NamedFactory],
+    /// Whether a connection factory leads to the provider that runs inside the application. The test kit does not
+    /// change this.
+    pub uses_local_provider: bool,
     pub arguments: &'a Arguments,
 }
 
@@ -83,6 +88,8 @@ pub struct Startup<'a> {
     pub document: &'a Document,
     /// The ids with which to read `document`.
     pub listener_ids: &'a [&'static str],
+    /// See [`Planned::uses_local_provider`].
+    pub uses_local_provider: bool,
     pub arguments: &'a Arguments,
     pub clock: &'a Clock,
     /// Accepts the extension's [`HealthIndicator`](crate::observability::HealthIndicator)s.
@@ -104,10 +111,41 @@ impl Arguments {
 }
 
 /// Returns the extensions that are linked into the program, in the order in which they start.
-pub(crate) fn linked() -> Vec<&'static dyn Extension> {
+fn linked() -> Vec<&'static dyn Extension> {
     let mut extensions: Vec<_> = inventory::iter::<&dyn Extension>().copied().collect();
     extensions.sort_by_key(|extension| extension.phase());
     extensions
+}
+
+/// Lets the extensions configure a provider. Returns whether one has.
+pub(crate) fn add_default_provider(configuration: &mut Configuration, problems: &mut ConfigErrors) -> bool {
+    for extension in linked() {
+        extension.add_default_provider(configuration);
+    }
+    // An earlier error may be the reason why no connection factory was read.
+    if configuration.local_provider.is_none() && problems.is_empty() {
+        problems.push(ConfigError::Missing {
+            location: Location::in_code("connection_factories.default.url"),
+            expected: format!(
+                "the URL of a broker, because the embedded one {}",
+                cargo_feature::required("embedded")
+            ),
+        });
+    }
+    configuration.local_provider.is_some()
+}
+
+/// Runs the checks of the extensions, and rejects `management.listen` if none would serve it.
+pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
+    let extensions = linked();
+    for extension in &extensions {
+        extension.check(plan, problems);
+    }
+    let is_served = extensions.iter().any(|extension| extension.phase() == Phase::Management);
+    if !is_served && let Some(listen) = &plan.configuration.management.listen {
+        let reason = format!("this key {}", cargo_feature::required("prometheus"));
+        problems.push(ConfigError::Invalid { location: listen.location.clone(), reason });
+    }
 }
 
 /// An application's running extensions, in the order in which they stop or are dropped.

@@ -11,7 +11,7 @@ use corriere_core::{Clock, Destination, DiscardReason};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use super::health::Components;
+use super::Components;
 use crate::job::JobStatus;
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
