@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 /// A handler argument that tells whether the listener has begun to stop, as it does during a deployment.
 ///
 /// A handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. A long one can instead save its
-/// progress and return [`ShuttingDown`]. Either way, the message is redelivered and the stop costs it no attempt.
+/// progress and return [`ShuttingDown`]. Either way, the message is redelivered and the stop costs it no attempt, unless
+/// the broker counts one, as ActiveMQ, RabbitMQ and NATS do.
 ///
 /// ```
 /// use corriere::prelude::*;

@@ -244,14 +244,17 @@ fn full_store_accepts_sends_again_after_messages_are_acknowledged() {
     let store = JournalStore::open(Arc::new(SimFileSystem::new()), limited).unwrap();
     let events = watch(&store);
     let mut confirmed = Vec::new();
-    for stored in 1..100 {
-        match wait(&submit(&store, send(stored))) {
-            Ok(()) => confirmed.push(stored),
-            Err(_) => break,
+    let mut ids = 1..100;
+    // The store can also be full for a moment while its background thread prepares a segment.
+    for attempt in 1.. {
+        confirmed.extend(ids.by_ref().take_while(|stored| wait(&submit(&store, send(*stored))).is_ok()));
+        assert!(matches!(wait(&events), StoreEvent::Full { .. }));
+        match events.recv_timeout(Duration::from_millis(50)) {
+            Err(RecvTimeoutError::Timeout) => break,
+            Ok(StoreEvent::SpaceAvailable) if attempt < 3 => store.resume_appends(),
+            other => panic!("the store should stay full, but reported {other:?}"),
         }
     }
-    assert!(matches!(wait(&events), StoreEvent::Full { .. }));
-    assert!(matches!(events.recv_timeout(Duration::from_millis(50)), Err(RecvTimeoutError::Timeout)));
     for stored in confirmed {
         wait(&submit(&store, remove(stored))).unwrap();
     }
