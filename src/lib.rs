@@ -61,6 +61,7 @@ pub mod config;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod core;
+mod features;
 pub mod listener;
 pub mod listener_container;
 #[cfg(doctest)]
@@ -76,47 +77,9 @@ pub mod templates;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-/// Support for macro-generated code. Not public API.
-#[doc(hidden)]
-pub mod __private {
-    pub use corriere_container::__private::*;
-    #[cfg(feature = "testing")]
-    pub use corriere_testing::run_test;
-}
-
-/// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, and the
-/// exporter of traces its layer.
-mod linked {
-    #[cfg(feature = "openwire")]
-    use corriere_activemq as _;
-    #[cfg(feature = "amqp")]
-    use corriere_amqp as _;
-    #[cfg(feature = "http")]
-    use corriere_http as _;
-    #[cfg(feature = "kafka")]
-    use corriere_kafka as _;
-    #[cfg(feature = "mqtt")]
-    use corriere_mqtt as _;
-    #[cfg(feature = "nats")]
-    use corriere_nats as _;
-    #[cfg(feature = "opentelemetry")]
-    use corriere_observability as _;
-    #[cfg(feature = "rabbitmq")]
-    use corriere_rabbitmq as _;
-    #[cfg(feature = "stomp")]
-    use corriere_stomp as _;
-    #[cfg(feature = "xmpp")]
-    use corriere_xmpp as _;
-}
-
 pub use corriere_container::application::{Application, ApplicationBuilder, Error};
 pub use corriere_container::beans::Bean;
-#[cfg(feature = "sql")]
-pub use corriere_macros::saga;
-#[cfg(not(feature = "sql"))]
-pub use corriere_macros::saga_without_database as saga;
-#[cfg(feature = "testing")]
-pub use corriere_macros::test;
-#[cfg(not(feature = "testing"))]
-pub use corriere_macros::test_without_kit as test;
 pub use corriere_macros::{bean, jms_listener, jms_listeners, main, scheduled};
+#[doc(hidden)]
+pub use features::__private;
+pub use features::{saga, test};

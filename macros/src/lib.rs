@@ -128,7 +128,6 @@ pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
 }
 
 /// Declares a saga. It needs the feature `sqlite`, `postgres` or `mysql`, which this build lacks.
-// The facade chooses between the two macros, because a feature of this crate would recompile every crate above it.
 #[proc_macro_attribute]
 pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::saga::expand(arguments.into(), &item.into(), false).into()

@@ -41,6 +41,18 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
 mod tests {
     use crate::Document;
 
+    /// The broker's host is not linked into this test.
+    #[test]
+    fn error_for_a_table_whose_crate_is_missing_has_the_line_for_the_manifest() {
+        for document in [
+            Document::from_text("config.toml", "broker.data_directory = 'data'").unwrap(),
+            Document::new().with_environment([("CORRIERE__BROKER__DATA_DIRECTORY", "data")]),
+        ] {
+            let error = document.read(&[]).unwrap_err().to_string();
+            assert!(error.contains("Cargo.toml") && error.contains(r#"features = ["embedded"]"#), "{error}");
+        }
+    }
+
     #[test]
     fn error_for_an_unsupported_key_says_what_to_use() {
         for (key, advice) in [

@@ -56,3 +56,28 @@ fn configured_template_replaces_the_default_template() {
     let beans = unconfigured().set("templates.orders.priority", 7).check().unwrap().beans;
     assert_eq!(beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(), ["default", "orders"]);
 }
+
+/// Only the first tier is built without these features.
+#[cfg(not(feature = "extended"))]
+#[tokio::test]
+async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_manifest() {
+    const URL: &str = "connection_factories.default.url";
+    for (key, value, feature) in [
+        (URL, "kafka://127.0.0.1:9092?kafka.linger.ms=5", "kafka"),
+        (URL, "NATS://127.0.0.1:4222", "nats"),
+        (URL, "failover:(rabbitmq://127.0.0.1:5672,rabbitmq://127.0.0.1:5673)", "rabbitmq"),
+        (URL, "ssl://127.0.0.1:61617", "tls"),
+        (URL, "discovery:(multicast://default)", "discovery"),
+        ("data_sources.db.url", "mysql://127.0.0.1/shop", "mysql"),
+        ("broker.store.url", "sqlite:broker.db", "sqlite"),
+        ("broker.admin", "127.0.0.1:0", "admin"),
+        ("management.listen", "127.0.0.1:0", "prometheus"),
+    ] {
+        let error =
+            Application::builder().listeners([]).set(key, value).start().await.unwrap_err().to_string();
+        assert!(
+            error.contains("Cargo.toml") && error.contains(&format!("features = [\"{feature}\"]")),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! What the Cargo features add without exporting a new item.
+
+// A feature of the macros' own crate would recompile every crate above it, so the choice is made here.
+#[cfg(feature = "sql")]
+pub use corriere_macros::saga;
+#[cfg(not(feature = "sql"))]
+pub use corriere_macros::saga_without_database as saga;
+#[cfg(feature = "testing")]
+pub use corriere_macros::test;
+#[cfg(not(feature = "testing"))]
+pub use corriere_macros::test_without_kit as test;
+
+/// Support for macro-generated code. Not public API.
+#[doc(hidden)]
+pub mod __private {
+    pub use corriere_container::__private::*;
+    #[cfg(feature = "testing")]
+    pub use corriere_testing::run_test;
+}
+
+/// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, and the
+/// exporter of traces its layer.
+mod linked {
+    #[cfg(feature = "openwire")]
+    use corriere_activemq as _;
+    #[cfg(feature = "amqp")]
+    use corriere_amqp as _;
+    #[cfg(feature = "http")]
+    use corriere_http as _;
+    #[cfg(feature = "kafka")]
+    use corriere_kafka as _;
+    #[cfg(feature = "mqtt")]
+    use corriere_mqtt as _;
+    #[cfg(feature = "nats")]
+    use corriere_nats as _;
+    #[cfg(feature = "opentelemetry")]
+    use corriere_observability as _;
+    #[cfg(feature = "rabbitmq")]
+    use corriere_rabbitmq as _;
+    #[cfg(feature = "stomp")]
+    use corriere_stomp as _;
+    #[cfg(feature = "xmpp")]
+    use corriere_xmpp as _;
+}
