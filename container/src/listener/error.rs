@@ -79,7 +79,7 @@ impl ListenerError {
     /// use corriere::prelude::*;
     ///
     /// #[jms_listener(queue = "reports")]
-    /// async fn import(path: String) -> Result<(), ListenerError> {
+    /// async fn on_upload(path: String) -> Result<(), ListenerError> {
     ///     if !std::fs::exists(&path)? {
     ///         return Err(ListenerError::postpone(secs(30), "the upload has not finished"));
     ///     }
