@@ -40,6 +40,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_flagged_duplicate",
     "virtual_topic_message_reaches_each_consumer_on_activemq_once",
     // Takeovers.
+    "real_cluster_keeps_its_guarantees_despite_faults",
     "rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated",
     "rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times",
     // Operations.
