@@ -1,4 +1,4 @@
-//! Client-side redelivery, for providers whose broker does not apply the redelivery policy.
+//! Decides which failures count as a delivery attempt. The broker, every provider and the sagas use this one rule.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use crate::redelivery::{RedeliveryPolicy, RetryScope};
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
 ///
-/// This type performs no I/O and reads no clock. The provider keeps the message, calls [`Self::record_failure`]
+/// This type performs no I/O and reads no clock. The caller keeps the message, calls [`Self::record_failure`]
 /// when a consumer releases it, and then redelivers or dead-letters it as the result says.
 #[derive(Debug)]
 pub struct Attempts {
@@ -44,6 +44,18 @@ impl Attempts {
     #[must_use]
     pub fn new(failures: u32) -> Self {
         Self { failures, has_failed_conversion: false, is_redelivered: false }
+    }
+
+    /// Continues the count of a caller that stores it in its own form.
+    #[must_use]
+    pub fn resume(failures: u32, has_failed_conversion: bool, is_redelivered: bool) -> Self {
+        Self { failures, has_failed_conversion, is_redelivered }
+    }
+
+    /// Returns whether the message has had its one free conversion failure.
+    #[must_use]
+    pub fn has_failed_conversion(&self) -> bool {
+        self.has_failed_conversion
     }
 
     /// Returns the number of failures that count towards the redelivery limit.

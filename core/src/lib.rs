@@ -32,6 +32,8 @@ pub mod codec;
 #[doc(hidden)]
 pub mod collections;
 #[doc(hidden)]
+pub mod dead_letter;
+#[doc(hidden)]
 pub mod log;
 #[doc(hidden)]
 pub mod nearest;

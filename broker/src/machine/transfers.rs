@@ -5,13 +5,11 @@
 //! restored to its previous position.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::collections::LookupMap;
-use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::Cause;
-use corriere_core::{Destination, Message, Timestamp, Value};
+use corriere_core::{Destination, Message, Timestamp, dead_letter};
 use corriere_store::{RemoveReason, StoreOperation};
 
 use super::cache::RoutedMessage;
@@ -128,46 +126,14 @@ pub(crate) fn to_dead_letter(
     failure: Option<&Cause>,
     now: Timestamp,
 ) -> Option<Message> {
-    let mut copy = Message::clone(entry.body()?);
-    let expiration = copy.headers_mut().expiration.take();
-    let cause = match (failure, expiration.unwrap_or_default()) {
-        (Some(failure), _) => Arc::clone(&failure.text),
-        (None, time) if time <= now => format!("expired {:?} ago", now.since(time)).into(),
-        (None, time) => {
-            format!("expired at the consumer, {:?} early by the broker's clock", time.since(now)).into()
-        }
+    let message = entry.body()?;
+    let cause = match (failure, message.headers().expiration.unwrap_or_default()) {
+        (Some(failure), _) => failure.clone(),
+        (None, time) if time <= now => Cause::failure(format!("expired {:?} ago", now.since(time))),
+        (None, time) => Cause::failure(format!(
+            "expired at the consumer, {:?} early by the broker's clock",
+            time.since(now)
+        )),
     };
-    let millis = |time: Timestamp| Value::Long(i64::try_from(time.0).unwrap_or(i64::MAX));
-    let deliveries = i32::try_from(entry.failed_deliveries()).unwrap_or(i32::MAX);
-    // A dead letter that was resent still has the properties of its previous failure.
-    remove_dead_letter_properties(&mut copy);
-    let properties = copy.properties_mut_unchecked();
-    // An application that resends the dead letter must not have it dropped as a duplicate.
-    properties.remove(DUPLICATE_ID);
-    properties.set_unchecked("dlqDeliveryFailureCause", Value::String(cause));
-    properties.set_unchecked("dlqOriginalDestination", Value::String(source.to_string().into()));
-    properties.set_unchecked("dlqTime", millis(now));
-    properties.set_unchecked("JMSXDeliveryCount", Value::Int(deliveries));
-    if let Some(listener) = failure.and_then(|failure| failure.listener.clone()) {
-        properties.set_unchecked("dlqListener", Value::String(listener));
-    }
-    if let Some(expiration) = expiration {
-        properties.set_unchecked("dlqOriginalExpiration", millis(expiration));
-        properties.set_unchecked("originalExpiration", millis(expiration));
-    }
-    Some(copy)
-}
-
-pub(crate) fn remove_dead_letter_properties(message: &mut Message) {
-    for name in [
-        "dlqDeliveryFailureCause",
-        "dlqOriginalDestination",
-        "dlqOriginalExpiration",
-        "originalExpiration",
-        "dlqListener",
-        "dlqTime",
-        "JMSXDeliveryCount",
-    ] {
-        message.properties_mut_unchecked().remove(name);
-    }
+    Some(dead_letter::build(message, source, &cause, entry.failed_deliveries(), now))
 }

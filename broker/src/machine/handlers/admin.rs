@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::dead_letter::remove_failure;
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Destination, DiscardReason, Message, Value};
@@ -28,7 +29,7 @@ use crate::machine::queue::{Entry, EntryState, JobIds, Queue};
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::machine::transfers::{RemovedEntry, remove_dead_letter_properties};
+use crate::machine::transfers::RemovedEntry;
 
 impl Machine {
     /// Applies an admin request. The response is sent once all of its changes are stored.
@@ -300,7 +301,7 @@ impl Machine {
                 // The expiration of a dead letter applies only to its stay in the dead-letter queue.
                 message.headers_mut().expiration = None;
             }
-            remove_dead_letter_properties(&mut message);
+            remove_failure(&mut message);
         }
         let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
         // The other recipients of a queue's forwarding rules have had their copies of a retried message.

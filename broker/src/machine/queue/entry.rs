@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
@@ -285,7 +286,7 @@ impl Entry {
     /// Records a failed delivery and sets the redelivery time. Returns `true` if the message has no
     /// redeliveries left.
     ///
-    /// [`CauseKind`] says which failures count towards the redelivery limit. `is_reserved` says that the message
+    /// [`Attempts`] decides which failures count towards the redelivery limit. `is_reserved` says that the message
     /// will wait for the same consumer.
     pub(crate) fn record_failure(
         &mut self,
@@ -293,30 +294,23 @@ impl Entry {
         is_reserved: bool,
         now: Timestamp,
     ) -> bool {
-        let is_counted = match failure.cause.kind {
-            CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
-            CauseKind::Resource | CauseKind::Postponed => false,
-            CauseKind::Overtaken => {
-                self.flag_redelivered();
-                false
-            }
-            _ => true,
-        };
-        if is_counted {
-            self.count_failure();
+        let mut attempts =
+            Attempts::resume(self.failed_deliveries, self.conversion_failed, self.possibly_delivered);
+        let outcome =
+            attempts.record_failure(failure.cause.kind, failure.delay, failure.policy, self.message.id().0);
+        (self.failed_deliveries, self.conversion_failed) =
+            (attempts.failures(), attempts.has_failed_conversion());
+        if attempts.delivery_count() > 1 {
+            self.flag_redelivered();
         }
-        let failures = if is_counted { self.failed_deliveries } else { 1 };
-        let is_exhausted = is_counted && failure.policy.is_exhausted(self.failed_deliveries);
         self.is_backoff = failure.is_backoff(self.is_grouped());
-        self.not_before = match (&failure.cause.kind, failure.delay) {
+        self.not_before = match outcome.delay() {
             // A stored delay would postpone the dead letter after a crash.
-            _ if is_exhausted => now,
-            _ if self.is_backoff && !is_reserved => now,
-            (CauseKind::Conversion, _) if !is_counted => now,
-            (_, Some(delay)) => now.saturating_add(delay),
-            (_, None) => failure.policy.next_delivery(now, failures, self.message.id().0),
+            None => now,
+            Some(_) if self.is_backoff && !is_reserved => now,
+            Some(delay) => now.saturating_add(delay),
         };
-        is_exhausted
+        outcome == FailureOutcome::Exhausted
     }
 
     /// Delays the next delivery of a message that could not be passed to its consumer. Does not increment

@@ -1,8 +1,8 @@
 //! The properties of the messages that an instance sends to itself: its timeouts and the copies of its stored messages.
 
-use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_ID};
-use corriere_core::schedule::{CRON, DELAY, JOB_ID, ORIGINAL_JOB_ID, PERIOD, REPEAT};
-use corriere_core::{Message, Properties, Value};
+use corriere_core::message::GROUP_ID;
+use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
+use corriere_core::{Message, Properties, Value, dead_letter};
 
 use crate::outbox::keys;
 
@@ -37,9 +37,10 @@ impl<'a> Envelope<'a> {
 pub(super) fn address(message: &mut Message, key: &str, method: &str) {
     let (original, reply_id) = (source(message), reply_correlation_id(message));
     message.headers_mut().correlation_id = reply_id.map(Into::into);
+    dead_letter::remove_send_instructions(message);
     let properties = message.properties_mut_unchecked();
-    // The broker has already acted on these properties. It would delay the copy, or drop it as a duplicate.
-    for property in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON, JOB_ID, ORIGINAL_JOB_ID] {
+    // The copy is not the scheduled message that these ids name.
+    for property in [JOB_ID, ORIGINAL_JOB_ID] {
         properties.remove(property);
     }
     properties.set_unchecked(INSTANCE_KEY, key.into());

@@ -1,0 +1,95 @@
+//! Builds dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
+
+use crate::destination::Destination;
+use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, Value};
+use crate::provider::Cause;
+use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
+use crate::time::Timestamp;
+
+const MAX_CAUSE_BYTES: usize = 4 * 1024;
+
+const CAUSE: &str = "dlqDeliveryFailureCause";
+const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
+/// The original expiration has our name and ActiveMQ's.
+const ORIGINAL_EXPIRATION: [&str; 2] = ["dlqOriginalExpiration", "originalExpiration"];
+const LISTENER: &str = "dlqListener";
+const TIME: &str = "dlqTime";
+const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
+
+/// Returns the dead letter of `message`, which has failed `failures` times in `source`. It never expires. The caller sets
+/// its destination.
+#[must_use]
+pub fn build(
+    message: &Message,
+    source: &Destination,
+    cause: &Cause,
+    failures: u32,
+    now: Timestamp,
+) -> Message {
+    let mut letter = message.clone();
+    let expiration = letter.headers_mut().expiration.take();
+    // A dead letter that was resent still describes its previous failure.
+    remove_failure(&mut letter);
+    remove_send_instructions(&mut letter);
+    let properties = letter.properties_mut_unchecked();
+    properties.set_unchecked(CAUSE, cause.text[..cause.text.floor_char_boundary(MAX_CAUSE_BYTES)].into());
+    properties.set_unchecked(ORIGINAL_DESTINATION, source.to_string().into());
+    properties.set_unchecked(TIME, millis(now));
+    properties.set_unchecked(DELIVERY_COUNT, Value::Int(failures.try_into().unwrap_or(i32::MAX)));
+    if let Some(listener) = cause.listener.as_deref() {
+        properties.set_unchecked(LISTENER, listener.into());
+    }
+    if let Some(expiration) = expiration {
+        for name in ORIGINAL_EXPIRATION {
+            properties.set_unchecked(name, millis(expiration));
+        }
+    }
+    letter
+}
+
+/// Removes the properties with which [`build`] describes a failure.
+pub fn remove_failure(message: &mut Message) {
+    for name in
+        [CAUSE, ORIGINAL_DESTINATION, LISTENER, TIME, DELIVERY_COUNT].into_iter().chain(ORIGINAL_EXPIRATION)
+    {
+        message.properties_mut_unchecked().remove(name);
+    }
+}
+
+/// Removes the properties that a broker has acted on when `message` was sent. It would delay a copy of the message again,
+/// or drop it as a duplicate.
+pub fn remove_send_instructions(message: &mut Message) {
+    for name in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON] {
+        message.properties_mut_unchecked().remove(name);
+    }
+}
+
+fn millis(time: Timestamp) -> Value {
+    Value::Long(time.0.try_into().unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn letter_describes_only_its_latest_failure_and_is_not_delayed_or_deduplicated() {
+        let source = Destination::queue("orders").unwrap();
+        let mut message = Message::from_text("order");
+        message.headers_mut().expiration = Some(Timestamp(5));
+        let first = Cause::failure("no stock").with_listener(Some("on_order".into()));
+        let mut resent = build(&message, &source, &first, 1, Timestamp(1));
+        assert_eq!(resent.properties().get("originalExpiration"), Some(&Value::Long(5)));
+        resent.properties_mut_unchecked().set_unchecked(DUPLICATE_ID, "7".into());
+        resent.properties_mut_unchecked().set_unchecked(DELAY, Value::Long(1));
+
+        let letter = build(&resent, &source, &Cause::failure("é".repeat(MAX_CAUSE_BYTES)), 2, Timestamp(2));
+        let mut names: Vec<_> = letter.properties().iter().map(|(name, _)| name).collect();
+        names.sort_unstable();
+        assert_eq!(names, [DELIVERY_COUNT, CAUSE, ORIGINAL_DESTINATION, TIME]);
+        assert_eq!(
+            letter.properties().get(CAUSE).and_then(Value::as_str).map(str::len),
+            Some(MAX_CAUSE_BYTES)
+        );
+    }
+}
