@@ -434,6 +434,11 @@ impl Provider for Broker {
         self.0.clock()
     }
 
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        let now = self.0.clock().now();
+        self.0.query(|machine| machine.check_later_send(message, now))
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,

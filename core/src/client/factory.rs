@@ -12,6 +12,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
+use crate::message::Message;
 use crate::provider::{ConnectOptions, Password, PasswordSource, Provider, ProviderError, provider_for};
 use crate::redelivery::RedeliveryOverrides;
 use crate::time::Clock;
@@ -289,6 +290,19 @@ impl ConnectionFactory {
         match &self.url.provider_options {
             Some(options) => provider_for(&self.url.scheme, &format!("{}?{}", self.url.target, options.0)),
             None => provider_for(&self.url.scheme, &self.url.target),
+        }
+    }
+
+    /// Applies [`Provider::check_send`] to a message that an outbox is about to store.
+    ///
+    /// # Errors
+    /// Fails if the broker would always reject the message.
+    #[doc(hidden)]
+    pub fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        match self.provider() {
+            Ok(provider) => provider.check_send(message),
+            // An embedded broker that is not running is an outage, which an outbox exists to outlast.
+            Err(_) => Ok(()),
         }
     }
 

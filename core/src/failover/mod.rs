@@ -25,6 +25,7 @@ use self::state::State;
 use self::supervisor::Supervisor;
 pub(crate) use self::url::{FailoverUrl, SCHEME, split_scheme};
 use crate::destination::Destination;
+use crate::message::Message;
 use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
     ProviderError, Receipt,
@@ -52,6 +53,10 @@ impl Provider for FailoverProvider {
         selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
         self.providers().try_for_each(|provider| provider.check_destination(destination, selector))
+    }
+
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        self.providers().try_for_each(|provider| provider.check_send(message))
     }
 
     fn has_atomic_transactions(&self) -> bool {

@@ -52,6 +52,7 @@ pub use scheme::{ProviderScheme, missing_feature, provider_for};
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::destination::Destination;
+use crate::message::Message;
 use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
 use crate::time::Clock;
@@ -75,6 +76,15 @@ pub trait Provider: Debug + Send + Sync {
         _destination: &Destination,
         _selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Checks, without connecting, a message that an outbox is about to store and will send later. Its headers are set.
+    /// The outbox can apply a single delay itself, but not a recurring schedule.
+    ///
+    /// # Errors
+    /// Fails if the broker would reject the message however often it was sent, for example for its group or its size.
+    fn check_send(&self, _message: &Message) -> Result<(), ProviderError> {
         Ok(())
     }
 

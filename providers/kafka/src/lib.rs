@@ -19,8 +19,8 @@ mod settings;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::Destination;
 use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::link::KafkaLink;
@@ -52,6 +52,15 @@ impl Driver for KafkaDriver {
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)
+    }
+
+    fn check_message(
+        &self,
+        to: &Destination,
+        message: &Message,
+        spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        link::encode(&self.0, to, message, spare_bytes).map(drop)
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<KafkaLink, ProviderError> {

@@ -22,6 +22,23 @@ use crate::{error, names};
 
 const FULL_BUFFER_DELAY: Duration = Duration::from_millis(10);
 
+/// Encodes a message, unless it would exceed the size limit with `spare_bytes` more.
+pub(crate) fn encode(
+    settings: &Settings,
+    destination: &Destination,
+    message: &Message,
+    spare_bytes: usize,
+) -> Result<Record, ProviderError> {
+    let record = Record::new(destination, message, None);
+    let (bytes, limit) = (record.bytes + spare_bytes, settings.max_record_bytes);
+    if bytes > limit {
+        return Err(error::rejected(format!(
+            "a message of {bytes} bytes to {destination} exceeds `kafka.message.max.bytes` ({limit})"
+        )));
+    }
+    Ok(record)
+}
+
 pub(crate) struct KafkaLink {
     context: Arc<Context>,
     cluster: Arc<Cluster>,
@@ -72,15 +89,7 @@ impl Link for KafkaLink {
     type Receiver = KafkaReceiver;
 
     fn encode(&self, destination: &Destination, message: &Message) -> Result<Record, ProviderError> {
-        let (record, limit) =
-            (Record::new(destination, message, None), self.cluster.settings.max_record_bytes);
-        if record.bytes > limit {
-            return Err(error::rejected(format!(
-                "a message of {} bytes to {destination} exceeds `kafka.message.max.bytes` ({limit})",
-                record.bytes
-            )));
-        }
-        Ok(record)
+        encode(&self.cluster.settings, destination, message, 0)
     }
 
     fn encode_dead_letter(

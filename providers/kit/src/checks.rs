@@ -2,7 +2,7 @@
 
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{Destination, Message, Selector};
+use corriere_core::{Destination, Message, Schedule, Selector};
 
 use crate::driver::Driver;
 
@@ -61,6 +61,19 @@ pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -
         require::<D>(Capability::RetroactiveConsumers)?;
     }
     Ok(())
+}
+
+/// Checks a message that an outbox will send later.
+pub(crate) fn later_send<D: Driver>(driver: &D, message: &Message) -> Result<(), ProviderError> {
+    /// Room for the outbox's deduplication key, and for longer ids.
+    const SPARE_BYTES: usize = 512;
+
+    let Some(to) = &message.headers().destination else { return Ok(()) };
+    send(driver, to, message)?;
+    if Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring()) {
+        require::<D>(Capability::Scheduling)?;
+    }
+    driver.check_message(to, message, SPARE_BYTES)
 }
 
 fn require<D: Driver>(capability: Capability) -> Result<(), ProviderError> {

@@ -45,6 +45,21 @@ pub trait Driver: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Checks, without a connection, a message that an outbox will send later. Apply the checks of [`Link::encode`], and
+    /// allow for `spare_bytes` of headers that the message has yet to get. The kit has already checked the destination,
+    /// and the use of capabilities.
+    ///
+    /// # Errors
+    /// Fails if the broker could never accept the message. The sender's transaction then does not commit.
+    fn check_message(
+        &self,
+        _destination: &Destination,
+        _message: &Message,
+        _spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
     /// Checks a listener's redelivery policy at startup. A failed message stays unacknowledged during its delays.
     ///
     /// # Errors

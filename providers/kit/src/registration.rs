@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
-use corriere_core::{Destination, RedeliveryPolicy, Selector};
+use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;
 
 use crate::checks;
@@ -60,6 +60,10 @@ impl<D: Driver> Provider for KitProvider<D> {
         selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
         checks::destination(&*self.0, destination, selector)
+    }
+
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        checks::later_send(&*self.0, message)
     }
 
     fn has_atomic_transactions(&self) -> bool {

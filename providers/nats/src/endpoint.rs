@@ -8,11 +8,18 @@ use async_nats::ServerAddr;
 use corriere_core::provider::ProviderError;
 use corriere_core::user_info::redact_user_info;
 use corriere_provider_kit::split_options;
+use parking_lot::Mutex;
 
 use crate::names::Subjects;
 
 pub(crate) const SCHEME: &str = "nats";
 pub(crate) const TLS_SCHEME: &str = "nats+ssl";
+
+/// The server's default for `max_payload`.
+const DEFAULT_MAX_PAYLOAD_BYTES: usize = 1 << 20;
+
+/// The `max_payload` that each URL's server has announced most recently.
+static MAX_PAYLOADS: Mutex<Vec<(String, usize)>> = Mutex::new(Vec::new());
 
 /// The servers of a cluster, and the `nats.*` options.
 #[derive(Clone, Debug)]
@@ -33,6 +40,18 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the limit that the last connection has learned, or else the server's default.
+    pub(crate) fn last_max_payload(&self) -> usize {
+        let limits = MAX_PAYLOADS.lock();
+        limits.iter().find(|(url, _)| *url == self.url).map_or(DEFAULT_MAX_PAYLOAD_BYTES, |(_, bytes)| *bytes)
+    }
+
+    pub(crate) fn remember_max_payload(&self, bytes: usize) {
+        let mut limits = MAX_PAYLOADS.lock();
+        limits.retain(|(url, _)| *url != self.url);
+        limits.push((self.url.clone(), bytes));
+    }
+
     /// Parses the part of a URL after `scheme`, such as `//a:4222,b:4222?nats.replicas=5`.
     pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
         let (hosts, options) = split_options(address);

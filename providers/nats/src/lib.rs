@@ -23,8 +23,8 @@ mod streams;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::Destination;
 use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::connection::Connection;
@@ -60,6 +60,15 @@ impl Driver for NatsDriver {
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.subjects.check(destination)
+    }
+
+    fn check_message(
+        &self,
+        to: &Destination,
+        message: &Message,
+        spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        message::Record::check(&self.0, to, message, spare_bytes)
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<NatsLink, ProviderError> {

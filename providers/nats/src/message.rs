@@ -12,6 +12,7 @@ use corriere_core::{Clock, Destination, Message, MessageId, Schedule, Timestamp}
 use corriere_provider_kit::plain;
 
 use crate::connection::Connection;
+use crate::endpoint::Endpoint;
 use crate::error::rejected;
 
 /// The prefix of the headers that instruct the server. They apply to one send, so a forwarded message must not keep them.
@@ -39,7 +40,29 @@ impl Record {
         destination: &Destination,
         message: &Message,
     ) -> Result<Self, ProviderError> {
-        let mut record = Self::new(connection, destination, message);
+        let record = Self::for_send(&connection.endpoint, connection.unique_id(), destination, message)?;
+        record.check_size(connection.client.max_payload(), 0)?;
+        Ok(record)
+    }
+
+    /// Checks what [`Self::encode`] would, without a connection.
+    pub(crate) fn check(
+        endpoint: &Endpoint,
+        destination: &Destination,
+        message: &Message,
+        spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        let record = Self::for_send(endpoint, String::new(), destination, message)?;
+        record.check_size(endpoint.last_max_payload(), spare_bytes)
+    }
+
+    fn for_send(
+        endpoint: &Endpoint,
+        unique_id: String,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<Self, ProviderError> {
+        let mut record = Self::new(endpoint, unique_id, destination, message);
         if let Some(id) = record.headers.get(DUPLICATE_ID) {
             // A duplicate id applies to one destination, but a stream can hold several.
             let id = format!("{} {id}", record.subject);
@@ -53,7 +76,6 @@ impl Record {
             record.headers.insert(NATS_SCHEDULE_TARGET, record.subject.as_str());
             record.is_delayed = true;
         }
-        record.check_size(connection)?;
         Ok(record)
     }
 
@@ -64,8 +86,8 @@ impl Record {
         letter: &Message,
         original: &HeaderMap,
     ) -> Self {
-        let mut record = Self::new(connection, destination, letter);
-        if let Err(error) = record.check_size(connection) {
+        let mut record = Self::new(&connection.endpoint, connection.unique_id(), destination, letter);
+        if let Err(error) = record.check_size(connection.client.max_payload(), 0) {
             tracing::warn!(%destination, %error, "omitting the `dlq` properties of a dead letter");
             record.headers = HeaderMap::new();
             for (name, value) in application_headers(original) {
@@ -75,7 +97,7 @@ impl Record {
         record
     }
 
-    fn new(connection: &Connection, destination: &Destination, message: &Message) -> Self {
+    fn new(endpoint: &Endpoint, unique_id: String, destination: &Destination, message: &Message) -> Self {
         let encoded = plain::encode(message);
         let mut headers = HeaderMap::new();
         for (name, value) in encoded.headers {
@@ -89,24 +111,24 @@ impl Record {
             }
         }
         if let Some(reply_to) = &message.headers().reply_to {
-            headers.insert(REPLY_SUBJECT, connection.endpoint.subjects.of(reply_to));
+            headers.insert(REPLY_SUBJECT, endpoint.subjects.of(reply_to));
         }
         // The id makes it safe to repeat a send that was not confirmed.
-        headers.insert(NATS_MESSAGE_ID, connection.unique_id());
+        headers.insert(NATS_MESSAGE_ID, unique_id);
         Self {
             destination: destination.clone(),
             message_id: message.headers().message_id.clone(),
-            subject: connection.endpoint.subjects.of(destination).into(),
+            subject: endpoint.subjects.of(destination).into(),
             headers,
             payload: encoded.payload,
             is_delayed: false,
         }
     }
 
-    fn check_size(&self, connection: &Connection) -> Result<(), ProviderError> {
+    fn check_size(&self, limit: usize, spare_bytes: usize) -> Result<(), ProviderError> {
         let lines = entries(&self.headers).map(|(name, value)| name.len() + value.len() + ": \r\n".len());
-        let header_bytes = "NATS/1.0\r\n\r\n".len() + lines.sum::<usize>();
-        let (bytes, limit) = (header_bytes + self.payload.len(), connection.client.max_payload());
+        let header_bytes = "NATS/1.0\r\n\r\n".len() + lines.sum::<usize>() + spare_bytes;
+        let bytes = header_bytes + self.payload.len();
         let excess = if header_bytes > MAX_HEADER_BYTES {
             format!("{header_bytes} bytes of headers, but JetStream allows {MAX_HEADER_BYTES}")
         } else if bytes > limit {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{Capability, ProviderError};
-use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_core::{Destination, Message, RedeliveryPolicy};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
 use self::connector::Connector;
@@ -51,6 +51,15 @@ impl Driver for Endpoint {
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)
+    }
+
+    fn check_message(
+        &self,
+        to: &Destination,
+        message: &Message,
+        _spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        message::encode(to, message).map(drop)
     }
 
     fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {

@@ -235,6 +235,13 @@ impl<'a, D> SendBuilder<'a, D> {
         lease.settle(outcome).await
     }
 
+    /// Returns the template that will send the message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn template(&self) -> &'a JmsTemplate {
+        self.template
+    }
+
     /// Builds the complete message, including its id and trace context, without sending it. The caller stores
     /// the message in an outbox.
     #[doc(hidden)]

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
-use corriere_core::{DiscardReason, Message, MessageId};
+use corriere_core::{DiscardReason, Message, MessageId, Timestamp};
 use corriere_store::producers::{qualify, send_id, sender};
 use corriere_store::{EnqueueReason, StoreError};
 
@@ -80,15 +80,7 @@ impl Machine {
         if !self.clients.has_producer((connection, send.producer)) {
             return Err(not_found("producer", send.producer));
         }
-        let headers = send.message.headers();
-        let destination = headers.destination.as_ref().ok_or_else(no_destination)?;
-        check_sendable(destination)?;
-        if headers.message_id.is_none() {
-            return Err(invalid_destination(destination, "the message has no id"));
-        }
-        internal::check(destination)?;
-        self.destinations.check_declared(destination)?;
-        self.check_send_cost(&send.message)?;
+        self.check_message(&send.message)?;
         self.check_room_to_retain(connection, send)?;
         let key = DuplicateKey::of(&send.message, self.destinations.config())?;
         if key.is_some()
@@ -97,6 +89,25 @@ impl Machine {
             self.duplicate_ids.check_room(&transaction_key(connection, id))?;
         }
         Ok(key)
+    }
+
+    fn check_message(&self, message: &Message) -> Result<(), ProviderError> {
+        let headers = message.headers();
+        let destination = headers.destination.as_ref().ok_or_else(no_destination)?;
+        check_sendable(destination)?;
+        if headers.message_id.is_none() {
+            return Err(invalid_destination(destination, "the message has no id"));
+        }
+        internal::check(destination)?;
+        self.destinations.check_declared(destination)?;
+        self.check_send_cost(message)
+    }
+
+    /// Applies the checks of a send that depend on neither its sender nor the broker's load.
+    pub(crate) fn check_later_send(&self, message: &Message, now: Timestamp) -> Result<(), ProviderError> {
+        self.check_message(message)?;
+        DuplicateKey::of(message, self.destinations.config())?;
+        self.scheduler.check(message, now)
     }
 
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only

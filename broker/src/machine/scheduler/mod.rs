@@ -95,6 +95,17 @@ impl Scheduler {
         Ok(false)
     }
 
+    /// Fails if [`Self::divert`] would.
+    pub(crate) fn check(&self, message: &Message, now: Timestamp) -> Result<(), ProviderError> {
+        if let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination)
+            && !schedule.has_elapsed(now)
+        {
+            internal::job_queue(target)?;
+            self.calendar.first(&schedule, now)?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn end_recovery(&mut self, last_id: StoredId, last_key: QueueKey) {
         self.recovered = (last_id, last_key);
     }

@@ -18,6 +18,9 @@ impl SessionInner {
             Ok(_) => return unsupported,
             Err(error) => return Receipt::ready(Err(error.into())),
         }
+        if let Err(error) = self.connection.factory().check_send(&message) {
+            return Receipt::ready(Err(error));
+        }
         if self.mode == AcknowledgeMode::Transacted {
             state.delayed.push(message);
             return Receipt::ready(Ok(Confirmation::Done));

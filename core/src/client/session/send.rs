@@ -200,6 +200,7 @@ impl SessionInner {
                 return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
             }
         } else if let Some(captured) = &mut state.captured {
+            self.connection.factory().check_send(&message)?;
             captured.push(message);
             return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
         }

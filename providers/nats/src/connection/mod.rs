@@ -68,6 +68,7 @@ impl Connection {
             let version = client.server_info().version;
             return Err(endpoint.unreachable(format!("NATS {version} is too old; 2.12 or later is required")));
         }
+        endpoint.remember_max_payload(client.max_payload());
         let (inbox, counter, replies) = (client.new_inbox(), AtomicU64::new(0), Replies::default());
         let connection = Arc::new(Self { endpoint, context, client, inbox, counter, replies });
         let inbox = connection.subscribe(format!("{}.*", connection.inbox)).await?;
