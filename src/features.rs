@@ -14,6 +14,8 @@ pub use corriere_macros::test_without_kit as test;
 #[doc(hidden)]
 pub mod __private {
     pub use corriere_container::__private::*;
+    #[cfg(feature = "sql")]
+    pub use corriere_sql::__private::*;
     #[cfg(feature = "testing")]
     pub use corriere_testing::run_test;
 }

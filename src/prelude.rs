@@ -13,12 +13,12 @@ pub use corriere_container::listener::{
     Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
     Reply, Shutdown, ShuttingDown, secs,
 };
-#[cfg(feature = "sql")]
-pub use corriere_container::saga::Saga;
 pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
 pub use corriere_macros::{jms_listener, jms_listeners};
 #[cfg(feature = "prometheus")]
 pub use corriere_observability::ManagementAccess;
+#[cfg(feature = "sql")]
+pub use corriere_sql::saga::Saga;
 #[cfg(feature = "sql")]
 pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
 #[cfg(feature = "protobuf")]

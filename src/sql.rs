@@ -1,7 +1,7 @@
 //! Send messages in a database transaction with the outbox ([`SendInTransaction`]), and process each message once
 //! with the [`Inbox`]. A [`saga`](macro@crate::saga) builds on both.
 
-pub use corriere_container::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
+pub use corriere_sql::saga::{Deadline, Saga, SagaError, SagaSnapshot, SagaState, SagaTimeout, Sagas};
 pub use corriere_sql::{
     BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,
     SqlError, sqlx,

@@ -12,8 +12,6 @@ pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
-#[cfg(feature = "sql")]
-pub mod saga;
 
 #[doc(hidden)]
 pub use application::extension;
@@ -35,13 +33,8 @@ pub mod __private {
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
         IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody, NoContext,
-        Outcome, PlainReturn, Probe, ReturnKind, Returns, SagaInput, SelectReturn, SelectVia, call_blocking,
+        Outcome, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking,
         reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
-    #[cfg(feature = "sql")]
-    pub use crate::saga::{
-        SagaCall, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput, TimeoutArgument, current_state,
-        upgrade_state,
-    };
 }

@@ -24,8 +24,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("templates", &["core"]),
     ("core/config", &["core", "macros", "templates"]),
     ("core/*", &["core"]),
-    ("container", &["core", "core/config", "templates", "container/sql"]),
-    ("container/sql", &["core", "core/database", "templates"]),
+    ("container", &["core", "core/config", "templates"]),
+    (
+        "container/sql",
+        &["core", "core/config", "core/database", "templates", "container", "providers/postgres"],
+    ),
     ("container/testing", &["core", "templates", "container", "container/*", "broker", "broker/*"]),
     ("container/*", &["core", "core/*", "templates", "container"]),
     ("providers/*", &["core", "core/socket", "core/tls", "providers/kit"]),
@@ -101,7 +104,13 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
             violations.push(format!("`{after}` changes the features that `{before}` gives {name}"));
         }
     }
-    report_violations("the broker and the test kit must only add crates", &violations)
+    // A database changes the features of some third-party crates, but must change none of ours.
+    for name in rebuilt_crates(&tree("")?, &tree("postgres,mysql,sqlite")?) {
+        if name.starts_with(FACADE) {
+            violations.push(format!("the database features change the features of {name}"));
+        }
+    }
+    report_violations("the broker, the test kit and the databases must only add crates", &violations)
 }
 
 /// Returns an error message for each dependency of `package` that violates [`LAYERS`]. Dev-dependencies are exempt.
@@ -198,14 +207,15 @@ mod tests {
     }
 
     #[test]
-    fn container_may_not_depend_on_a_provider_or_open_a_socket() {
+    fn container_may_not_depend_on_a_provider_or_sql_or_open_a_socket() {
         let mut package = package("corriere-container");
         package.dependencies.extend([
             dependency(FACADE, "corriere-kafka"),
+            dependency(FACADE, "corriere-sql"),
             dependency("corriere-admin", "axum"),
             dependency("corriere-net", "tokio"),
         ]);
-        assert_eq!(violations(&package).len(), 3);
+        assert_eq!(violations(&package).len(), 4);
     }
 
     #[test]

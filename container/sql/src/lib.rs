@@ -1,12 +1,24 @@
-//! Transactional outbox, inbox and saga store for Corriere.
+//! What Corriere does with an application's database: the outbox, the inbox, sagas and the coordination of jobs.
+//!
+//! The crate registers itself with the container as an extension, so linking it is enough.
 
+mod extension;
+mod inbox;
 mod outbox;
-#[doc(hidden)]
 pub mod saga;
 
 pub use corriere_database::{DataSource, Dialect, SqlError};
-pub use outbox::{
-    BeginWrite, Driver, Inbox, InboxError, InboxTransaction, JobRow, MESSAGE_KEY, Outbox, OutboxOptions,
-    OutboxStatus, SendInTransaction,
-};
+#[doc(hidden)]
+pub use extension::harness;
+pub use inbox::{Inbox, InboxError};
+pub use outbox::{BeginWrite, Driver, MESSAGE_KEY, Outbox, OutboxOptions, OutboxStatus, SendInTransaction};
 pub use sqlx;
+
+/// Support for macro-generated code. Not public API.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::saga::{
+        SagaCall, SagaInput, SagaRole, SagaRoute, SagaState, SagaTimeout, StartOutput, TimeoutArgument,
+        current_state, upgrade_state,
+    };
+}

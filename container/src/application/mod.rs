@@ -9,13 +9,10 @@ mod lifecycle;
 mod plan;
 
 pub use error::Error;
-#[cfg(feature = "sql")]
-pub(crate) use lifecycle::publishers::update_ready_sagas;
 pub(crate) use lifecycle::runtime;
 pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal, termination_signal};
 pub use plan::beans::PlannedBean;
 pub use plan::check::ValidationReport;
-pub(crate) use plan::defaults::{SAGA_DATABASE_KEY, saga_database_url};
 pub use plan::factories::PlannedFactory;
 pub use plan::{ConfigNotice, PlannedListener};
 #[doc(hidden)]

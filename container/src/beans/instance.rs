@@ -32,7 +32,8 @@ impl BeanInstance {
     }
 
     /// Registers `bean` as the handle to use when this bean is injected as the additional type `T`.
-    pub(crate) fn and<T: Send + Sync + 'static>(mut self, bean: Bean<T>) -> Self {
+    #[must_use]
+    pub fn and<T: Send + Sync + 'static>(mut self, bean: Bean<T>) -> Self {
         self.handles.push(TypedHandle {
             request: BeanRequest::of::<T>(),
             bean: Box::new(bean),
@@ -90,7 +91,8 @@ impl BeanInstance {
 
     /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None` if the
     /// bean has a different type.
-    pub(crate) fn cloned<T: Clone + 'static>(&self) -> Option<T> {
+    #[must_use]
+    pub fn cloned<T: Clone + 'static>(&self) -> Option<T> {
         let shared = self.handles.iter().find_map(|handle| handle.bean.downcast_ref::<T>());
         let mut values = self.handles.iter().filter_map(|handle| (handle.value)(&*handle.bean));
         shared.or_else(|| values.find_map(|value| value.downcast_ref::<T>())).cloned()

@@ -80,6 +80,12 @@ impl Beans {
         self.entries.iter().filter_map(|entry| entry.bean.downcast())
     }
 
+    /// Returns all beans of type `T` with their names, in creation order.
+    #[doc(hidden)]
+    pub fn all_named<T: ?Sized + 'static>(&self) -> impl Iterator<Item = (&str, Bean<T>)> {
+        self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
+    }
+
     /// Returns the only bean of type `T`.
     ///
     /// # Errors

@@ -8,8 +8,6 @@ mod broker_store;
 mod occurrence;
 mod recurrence;
 mod run;
-#[cfg(feature = "sql")]
-mod sql_store;
 mod store;
 
 use std::fmt;
@@ -21,12 +19,10 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 pub(crate) use self::broker_store::BrokerStore;
-pub use self::occurrence::Occurrence;
+pub use self::occurrence::{Occurrence, message_for};
 pub(crate) use self::recurrence::{Recurrence, time_zone};
-#[cfg(feature = "sql")]
-pub(crate) use self::sql_store::SqlStore;
-pub(crate) use self::store::JobStore;
-use self::store::{Progress, in_time};
+use self::store::in_time;
+pub use self::store::{JobStore, JobStores, Progress};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
 const MAX_SET_BACK: Duration = Duration::from_hours(3);

@@ -35,7 +35,9 @@ impl FromDelivery for Occurrence {
     }
 }
 
-pub(super) fn message_for(time: Timestamp) -> Message {
+/// Returns the message that starts the run for the occurrence at `time`.
+#[must_use]
+pub fn message_for(time: Timestamp) -> Message {
     let mut message = Message::new(Body::Empty);
     message.properties_mut_unchecked().set_unchecked(TIME, Value::Long(time.0.cast_signed()));
     message

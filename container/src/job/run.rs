@@ -54,8 +54,7 @@ impl Job {
             completed = progress.claimed;
         }
         let outcome = next.run(invocation).await;
-        #[cfg(feature = "sql")]
-        if next.listener().inbox_arguments().next().is_some() && !invocation.has_transaction() {
+        if invocation.was_duplicate {
             // The inbox has skipped a duplicate, which does nothing for the later occurrences.
             completed = occurrence;
         }

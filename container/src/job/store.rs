@@ -1,26 +1,27 @@
 //! What the processes that declare a job share.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use async_trait::async_trait;
-use corriere_core::Timestamp;
+use corriere_core::{Destination, Timestamp};
 
 /// The time after which a store that does not respond is considered unavailable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How far a job has got. A time of zero means never.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// The latest occurrence that has been sent, or else the time at which the job was first declared.
-    pub(super) claimed: Timestamp,
+    pub claimed: Timestamp,
     /// The latest occurrence that a successful run has covered.
-    pub(super) completed: Timestamp,
+    pub completed: Timestamp,
     /// The latest occurrence whose run has failed.
-    pub(super) failed: Timestamp,
+    pub failed: Timestamp,
     /// Whether a run holds the lease.
-    pub(super) is_running: bool,
+    pub is_running: bool,
 }
 
 impl Progress {
@@ -33,7 +34,7 @@ impl Progress {
 
 /// The progress and the lease of one job.
 #[async_trait]
-pub(crate) trait JobStore: Debug + Send + Sync {
+pub trait JobStore: Debug + Send + Sync {
     /// Reads the progress. A new job starts at `now`.
     async fn load(&self, now: Timestamp) -> Result<Progress>;
 
@@ -51,6 +52,12 @@ pub(crate) trait JobStore: Debug + Send + Sync {
 
     /// Raises `completed` and `failed`, though not beyond `claimed`, and releases the lease if `holder` has it.
     async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()>;
+}
+
+/// The interface of a data source's bean for the jobs that it coordinates.
+pub trait JobStores: Send + Sync {
+    /// Returns the store of the job whose occurrences travel through `queue`.
+    fn job_store(&self, queue: Destination) -> Arc<dyn JobStore>;
 }
 
 /// Fails if a request to a store hangs.

@@ -1,12 +1,12 @@
 //! `ListenerDef`, which combines a message handler with its id and settings.
 
+use std::any::Any;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::panic::Location;
 
 use parking_lot::Mutex;
 
-use super::saga_input::SagaInput;
 use super::{BoxFuture, Handler, IntoHandler, Invocation, ListenerError, Outcome, PayloadTypes};
 use crate::beans::{BeanArgument, BeanRequest};
 use crate::config::ListenerDefaults;
@@ -43,9 +43,9 @@ pub struct ListenerDef {
     pub batch: bool,
     /// The name of the saga that the handler is a method of.
     pub saga: Option<&'static str>,
-    /// What the listener's destination is to its saga.
+    /// What a macro tells an extension about the listener. The container does not read it.
     #[doc(hidden)]
-    pub saga_input: Option<SagaInput>,
+    pub details: Option<&'static (dyn Any + Send + Sync)>,
     /// A function that returns the listener's payload and reply types. It returns no types if the handler is
     /// a closure.
     #[doc(hidden)]
@@ -90,7 +90,7 @@ impl ListenerDef {
             blocking: false,
             batch: H::IS_BATCH,
             saga: None,
-            saga_input: None,
+            details: None,
             payload_types: PayloadTypes::default,
             handler: handler.into_handler(),
             members: None,
@@ -111,7 +111,7 @@ impl ListenerDef {
             blocking: false,
             batch: false,
             saga: None,
-            saga_input: None,
+            details: None,
             payload_types: PayloadTypes::default,
             handler: Handler::Function(|_| {
                 Box::pin(async {

@@ -28,6 +28,14 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 pub struct ListenerError {
     disposition: Disposition,
     source: Source,
+    condition: Option<Condition>,
+}
+
+/// What an extension knows about its error, and the container cannot tell from the error's type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Condition {
+    Outage,
+    Duplicate,
 }
 
 /// The action to take on a message whose handler failed.
@@ -56,7 +64,7 @@ impl ListenerError {
     /// Creates an error from `source`. `disposition` determines what happens to the failed message.
     #[must_use]
     pub fn new(disposition: Disposition, source: impl Into<Self>) -> Self {
-        Self { disposition, source: source.into().source }
+        source.into().with_disposition(disposition)
     }
 
     /// Creates a transient error. The message is redelivered under the destination's policy.
@@ -119,6 +127,30 @@ impl ListenerError {
         Self::new(Disposition::Discard, source)
     }
 
+    /// Marks the error as an outage of something that every message needs. While it postpones its message, that is back
+    /// pressure.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_outage(self) -> Self {
+        Self { condition: Some(Condition::Outage), ..self }
+    }
+
+    pub(crate) fn is_outage(&self) -> bool {
+        self.condition == Some(Condition::Outage) && matches!(self.disposition, Disposition::Postpone { .. })
+    }
+
+    /// Marks the error as the reason to skip a message that has already been processed. A single message is then
+    /// acknowledged. A batch fails, so that the container retries smaller ones until the duplicate is alone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_duplicate(self) -> Self {
+        Self { condition: Some(Condition::Duplicate), ..self }
+    }
+
+    pub(crate) fn is_duplicate(&self) -> bool {
+        self.condition == Some(Condition::Duplicate)
+    }
+
     /// Returns the action to take on the message that the handler failed to process.
     #[must_use]
     pub fn disposition(&self) -> Disposition {
@@ -174,7 +206,7 @@ fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
 impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     fn from(error: E) -> Self {
         let source = into_source(error);
-        Self { disposition: disposition_of((*source).as_ref()), source }
+        Self { disposition: disposition_of((*source).as_ref()), source, condition: None }
     }
 }
 

@@ -13,21 +13,14 @@ mod error;
 mod from_delivery;
 mod handler;
 mod header;
-#[cfg(feature = "sql")]
-pub(crate) mod inbox;
 mod invocation;
 mod outcome;
 pub(crate) mod payload_types;
 mod probe;
 mod reply;
 pub mod returned;
-#[cfg(feature = "sql")]
-pub(crate) mod saga_context;
-mod saga_input;
 mod shutdown;
 mod thread;
-#[cfg(feature = "sql")]
-mod unit_of_work;
 #[cfg(feature = "validation")]
 mod valid;
 
@@ -40,14 +33,13 @@ pub use from_delivery::{FromDelivery, Payload, via};
 pub use futures_core::future::BoxFuture;
 pub use handler::{Handler, HandlerFn, IntoHandler, reject_type_id};
 pub use header::FromHeader;
-pub use invocation::Invocation;
+pub use invocation::{Custody, FailedDelivery, Invocation, Participant};
 pub use outcome::{IntoOutcome, Outcome};
 pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{
     ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
 };
 pub use reply::{IntoReply, OutgoingReply, Reply};
-pub use saga_input::SagaInput;
 pub use shutdown::{Shutdown, ShuttingDown};
 #[cfg(feature = "validation")]
 pub use valid::Valid;

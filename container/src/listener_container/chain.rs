@@ -25,7 +25,7 @@ pub(super) struct Chain {
 impl Chain {
     pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
-        let mut layers: Vec<Arc<dyn Middleware>> = Vec::new();
+        let mut layers = settings.layers.clone();
         if let Some(job) = &settings.job {
             layers.push(Arc::clone(job) as _);
         }

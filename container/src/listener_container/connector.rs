@@ -125,7 +125,6 @@ impl Connector {
         failure.unwrap_or_default()
     }
 
-    #[cfg(feature = "sql")]
     pub(super) fn refused(&self) -> &CancellationToken {
         &self.refused
     }

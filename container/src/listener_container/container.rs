@@ -130,11 +130,6 @@ impl ListenerContainer {
         &self.shared().settings
     }
 
-    #[cfg(feature = "sql")]
-    pub(crate) fn catch_up(&self) -> &super::catch_up::CatchUp {
-        &self.shared().catch_up
-    }
-
     /// Returns whether the container is connected to a broker that does not have `capability`.
     pub(crate) fn broker_lacks(&self, capability: Capability) -> bool {
         self.shared().connector.capabilities().is_some_and(|capabilities| !capabilities.has(capability))
@@ -145,7 +140,9 @@ impl ListenerContainer {
     }
 
     /// Returns whether the container is running and no middleware has paused it.
-    pub(crate) fn is_receiving(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_receiving(&self) -> bool {
         let shared = self.shared();
         shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
     }
@@ -224,8 +221,8 @@ impl ListenerContainer {
     }
 
     /// Waits until the broker has refused the container's connection or consumer. An outage is not a refusal.
-    #[cfg(feature = "sql")]
-    pub(crate) async fn wait_for_refusal(&self) {
+    #[doc(hidden)]
+    pub async fn wait_for_refusal(&self) {
         self.shared().connector.refused().cancelled().await;
     }
 

@@ -98,10 +98,6 @@ pub(super) async fn handle(
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
             .on_thread(busy.thread.clone());
     invocation.shutdown = Some(shared.shutdown.lock().clone());
-    #[cfg(feature = "sql")]
-    if shared.listener.saga.is_some() {
-        invocation.saga = Some(super::saga_step::context(shared));
-    }
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);
         // Pinning the future keeps each wrapper from storing and copying it.
@@ -168,8 +164,6 @@ async fn call_and_settle(
     for delivery in deliveries {
         delivery.attempt_recorded().await;
     }
-    #[cfg(feature = "sql")]
-    let _responder = crate::listener::inbox::Responder::register(invocation);
     let mut result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
         Outcome::Handled { reply: Some(reply) } => {
             prepare_reply(shared, session, invocation.delivery(), *reply)
@@ -210,12 +204,11 @@ async fn call_and_settle(
         Ok(None) => Ok(()),
         Err(error) => Err(error),
     };
-    #[cfg(feature = "sql")]
-    if invocation.saga.is_some() && result.is_ok() {
-        Box::pin(super::saga_step::on_success(shared, invocation)).await;
-    }
-    #[cfg(feature = "sql")]
-    let result = invocation.complete_inbox(result).await;
+    let result = if invocation.has_participant() {
+        Box::pin(invocation.commit_participant(result)).await
+    } else {
+        result
+    };
     Progress::Done(match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), _) if invocation.is_interrupted_by(&error) => {
@@ -223,8 +216,7 @@ async fn call_and_settle(
         }
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
-            #[cfg(feature = "sql")]
-            let failure = Box::pin(super::saga_step::on_failure(shared, invocation, failure)).await;
+            let failure = Box::pin(failure.offer_to_participant(invocation)).await;
             note_local_delay(shared, worker, delivery, &failure);
             Box::pin(fail(shared, session, delivery, failure)).await
         }
@@ -399,8 +391,7 @@ fn prepare_reply(
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
     let is_answer = request.reply_to.as_ref() == Some(destination);
-    // A saga orders its sends by instance, and a group would take this one out of that order.
-    if shared.settings.options.inherit_group && !is_answer && shared.listener.saga.is_none() {
+    if shared.settings.options.inherit_group && !is_answer {
         inherit_group(session, delivery.message(), &mut reply);
     }
     let span = shared.settings.send_chain.run(destination, &mut reply)?;

@@ -9,7 +9,7 @@ use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
 
 use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};
-use crate::listener::{Disposition, Invocation, ListenerError};
+use crate::listener::{Custody, Disposition, FailedDelivery, Invocation, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
 
 /// How long a full reply queue can delay a worker that reports a failure.
@@ -30,7 +30,7 @@ pub(super) struct Failure {
     is_unreadable: bool,
     pub(super) disposition: Disposition,
     pub(super) panicked: bool,
-    /// Whether a saga has stored the message for another attempt, which replaces the disposition.
+    /// Whether a participant has stored the message for another attempt, which replaces the disposition.
     pub(super) is_stored: bool,
 }
 
@@ -78,6 +78,18 @@ impl Failure {
             }
         }
         Self::from_error(error)
+    }
+
+    /// Offers the message to the participants of `invocation`, and returns what remains for the broker to do.
+    pub(super) async fn offer_to_participant(mut self, invocation: &mut Invocation) -> Self {
+        let failure = FailedDelivery { kind: self.kind, disposition: self.disposition, text: &self.text };
+        match invocation.offer_failure(failure).await {
+            Custody::Broker => {}
+            Custody::BackPressure => self.kind = CauseKind::Resource,
+            Custody::Exhausted => self.disposition = Disposition::DeadLetter,
+            Custody::Stored => self.is_stored = true,
+        }
+        self
     }
 
     /// Tells the sender of the request `delivery` that no result will come, unless it will be redelivered.
@@ -134,8 +146,7 @@ impl Failure {
 /// Decides whose failure an error is. Back pressure anywhere in its chain of causes does not count towards the
 /// redelivery limit.
 fn classify(error: &ListenerError) -> CauseKind {
-    #[cfg(feature = "sql")]
-    if crate::listener::inbox::waits_for_database(error) {
+    if error.is_outage() {
         return CauseKind::Resource;
     }
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error.source());

@@ -8,8 +8,6 @@
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 
 mod batcher;
-#[cfg(feature = "sql")]
-mod catch_up;
 mod chain;
 mod connection_source;
 mod connector;
@@ -23,8 +21,6 @@ mod metrics;
 mod observer;
 mod pool;
 mod registry;
-#[cfg(feature = "sql")]
-mod saga_step;
 mod settings;
 mod settlement;
 mod settler;
@@ -34,8 +30,6 @@ mod status;
 mod watchdog;
 mod worker;
 
-#[cfg(feature = "sql")]
-pub(crate) use catch_up::SAMPLE_INTERVAL;
 pub use container::ListenerContainer;
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryOutcome, DeliveryReport, SlowListener};

@@ -16,6 +16,7 @@ use crate::beans::Beans;
 use crate::config::{ListenerContainerConfig, ListenerOptions};
 use crate::job::Job;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
+use crate::middleware::Middleware;
 
 /// The resolved settings of one listener container.
 #[derive(Clone)]
@@ -74,6 +75,9 @@ pub struct ContainerSettings {
     /// The application's send middleware. Default: only tracing.
     #[doc(hidden)]
     pub send_chain: SendChain,
+    /// The layers that extensions put around all other middleware. Default: none.
+    #[doc(hidden)]
+    pub layers: Vec<Arc<dyn Middleware>>,
     /// The recurring job that the listener runs. Default: none.
     #[doc(hidden)]
     pub job: Option<Arc<Job>>,
@@ -111,6 +115,7 @@ impl ContainerSettings {
             observer: None,
             started: None,
             send_chain: SendChain::default(),
+            layers: Vec::new(),
             job: None,
         }
     }
@@ -119,24 +124,6 @@ impl ContainerSettings {
     /// conflict and of a valid alternative, or `None` if there is no conflict.
     pub(crate) fn conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
         let is_manual = self.acknowledge == AckMode::Manual;
-        #[cfg(feature = "sql")]
-        match listener.inbox_arguments().count() {
-            1 if is_manual => {
-                return Some(("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode"));
-            }
-            // The key of an early message would be stored when it is held, and its copy would be skipped.
-            1 if listener.saga.is_some() && self.options.idempotent.is_some() => {
-                return Some((
-                    "a saga's method with `idempotent`",
-                    "no `idempotent`, because a saga already skips messages with the same `corriereMessageKey`",
-                ));
-            }
-            2.. if listener.saga.is_some() => {
-                return Some(("a saga's method with an `Inbox` for one kind of database", "a plain `Inbox`"));
-            }
-            2.. => return Some(("a listener with several `Inbox` arguments", "only one `Inbox` argument")),
-            _ => {}
-        }
         if listener.batch && listener.replies {
             Some((
                 "a batch listener that returns a reply",
@@ -171,7 +158,9 @@ impl ContainerSettings {
 
     /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic, or the
     /// queue of a virtual topic.
-    pub(crate) fn is_subscriber(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_subscriber(&self) -> bool {
         self.destination.is_topic() || self.destination.name().starts_with("Consumer.")
     }
 

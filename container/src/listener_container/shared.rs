@@ -24,8 +24,6 @@ pub(super) struct Shared {
     pub(super) settings: ContainerSettings,
     pub(super) connector: Connector,
     pub(super) counters: Counters,
-    #[cfg(feature = "sql")]
-    pub(super) catch_up: super::catch_up::CatchUp,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
@@ -78,8 +76,6 @@ impl Shared {
             listener,
             connector,
             counters: Counters::default(),
-            #[cfg(feature = "sql")]
-            catch_up: super::catch_up::CatchUp::new(settings.clock.steady()),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::Timestamp;
 use corriere_core::panic::catch_panic;
+use corriere_core::{DiscardReason, Timestamp};
 
 use crate::beans::Upcast;
 use crate::listener::{Invocation, ListenerDef, Outcome};
@@ -97,24 +97,25 @@ impl<'a> Next<'a> {
         Self { layers, listener }
     }
 
-    #[cfg(feature = "sql")]
-    pub(crate) fn listener(self) -> &'a ListenerDef {
-        self.listener
-    }
-
     /// Runs the remaining middleware and the handler. A panic is returned as a failure whose source is
     /// [`HandlerPanic`]. Dropping the future cancels an async handler.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
-        #[cfg(feature = "sql")]
-        invocation.roll_back_inbox();
+        invocation.roll_back_participants();
+        invocation.was_duplicate = false;
         let result = catch_panic(|| match self.layers.split_first() {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
             None => self.listener.invoke(invocation),
         });
         let outcome = result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
-        #[cfg(feature = "sql")]
-        let outcome = invocation.apply_to_inbox(outcome);
+        let Outcome::Failed(error) = &outcome else { return outcome };
+        invocation.roll_back_participants();
+        if error.is_duplicate() && invocation.deliveries().len() == 1 {
+            DiscardReason::Duplicate.count(1);
+            tracing::debug!(listener = invocation.listener(), "skipping a duplicate message");
+            invocation.was_duplicate = true;
+            return Outcome::DONE;
+        }
         outcome
     }
 }

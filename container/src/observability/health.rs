@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -45,6 +45,12 @@ pub trait HealthIndicator: Debug + Send + Sync {
     /// Returns the components that `probe` covers, by name. Does no I/O.
     fn check(&self, probe: Probe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
 
+    /// Returns the components whose readiness takes I/O to judge. The future must complete within `timeout`. It is only
+    /// called while the application is running.
+    fn check_connections(&self, _timeout: Duration) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     /// Updates the extension's gauges.
     fn sample_metrics(&self, _is_running: bool) {}
 }
@@ -77,12 +83,6 @@ pub(crate) struct Components {
     pub(crate) listeners: ListenerRegistry,
     /// The connection factories, with their bean names.
     pub(crate) factories: Vec<(String, ConnectionFactory)>,
-    /// The outbox of each data source, with its bean name.
-    #[cfg(feature = "sql")]
-    pub(crate) outboxes: Vec<(String, crate::beans::Bean<corriere_sql::Outbox>)>,
-    #[cfg(feature = "sql")]
-    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only the metrics show sagas"))]
-    pub(crate) saga_stores: Vec<crate::beans::Bean<corriere_sql::saga::SagaStore>>,
 }
 
 impl Health {
@@ -169,11 +169,10 @@ impl Health {
             for (name, factory) in &components.factories {
                 checks.push(check_connection(name, factory, self.timeout));
             }
-            connections = join_all(checks).await;
-            #[cfg(feature = "sql")]
-            for (name, outbox) in &components.outboxes {
-                connections.push(check_database(name, outbox, self.timeout).await);
-            }
+            let indicators = self.indicators.lock().clone();
+            let of_extensions = indicators.iter().map(|indicator| indicator.check_connections(self.timeout));
+            let (brokers, others) = join(join_all(checks), join_all(of_extensions)).await;
+            connections.extend(brokers.into_iter().chain(others.into_iter().flatten()));
         }
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
@@ -264,27 +263,6 @@ async fn connect_to_any_broker(factory: &ConnectionFactory) -> Result<(), String
             Err(_) => {}
         }
     }
-}
-
-#[cfg(feature = "sql")]
-async fn check_database(
-    name: &str,
-    outbox: &corriere_sql::Outbox,
-    timeout: Duration,
-) -> (String, ComponentHealth) {
-    let health = match (tokio::time::timeout(timeout, outbox.is_idle()).await, outbox.last_status().failing) {
-        (Ok(Ok(_)), 0) => ComponentHealth::UP,
-        (Ok(Ok(_)), failing) => ComponentHealth::new(
-            HealthStatus::Degraded,
-            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`"),
-        ),
-        (Ok(Err(error)), _) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
-        (Err(_), _) => ComponentHealth::new(
-            HealthStatus::Down,
-            format!("the database did not respond within {timeout:?} (`management.health_timeout`)"),
-        ),
-    };
-    (format!("data_sources.{name}"), health)
 }
 
 /// The result of a health check. It serializes to the JSON body of the health endpoints.

@@ -2,11 +2,10 @@
 
 use std::fmt::Display;
 
-use corriere_sql::saga::SagaStore;
+use corriere_sql::harness;
+use corriere_sql::saga::{SagaSnapshot, SagaState, SagaStore, Sagas};
 
 use super::running_app::RunningTestApp;
-use corriere_container::harness;
-use corriere_container::saga::{SagaSnapshot, SagaState, Sagas};
 
 impl RunningTestApp {
     /// Waits until the application is [idle](Self::idle), and returns the state of the instance `key` of the saga `S`.

@@ -17,7 +17,7 @@ use super::observer::OutcomeRecorder;
 use super::transport::Transport;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::config::Document;
-use corriere_container::harness::{self, Harness};
+use corriere_container::harness::Harness;
 use corriere_container::listener::ListenerDef;
 
 /// The store directory in the simulated file system.
@@ -102,8 +102,10 @@ impl Setup {
         for customize in &self.customizers {
             builder = customize(builder);
         }
-        let directory = || self.databases.get_or_insert_with(super::database_directory).path().to_owned();
-        let builder = harness::place_saga_database(builder, directory);
+        #[cfg(feature = "sql")]
+        let builder = corriere_sql::harness::place_saga_database(builder, || {
+            self.databases.get_or_insert_with(super::database_directory).path().to_owned()
+        });
         let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
         Harness { url: faults.url(), observer: Arc::clone(outcomes) as _ }
             .attach(builder)

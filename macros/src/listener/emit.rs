@@ -102,7 +102,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
     let payload_types = payload_types(functions);
     let (saga, input, step, sent) = match handler.saga {
         Some(SagaParts { name, beans, sent, input, .. }) => {
-            (quote!(Some(#name)), quote!(Some(#private::SagaInput::#input)), quote!(#beans,), sent)
+            (quote!(Some(#name)), quote!(Some(&#private::SagaInput::#input)), quote!(#beans,), sent)
         }
         None => (quote!(None), quote!(None), TokenStream::new(), &[][..]),
     };
@@ -118,7 +118,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
             saga: ::core::option::Option::#saga,
-            saga_input: ::core::option::Option::#input,
+            details: ::core::option::Option::#input,
             payload_types: #payload_types
                 #(.sending(#sent, #private::PayloadProbe::of(&#sent).strip_wrapper().payload_type()))*,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),

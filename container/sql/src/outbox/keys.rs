@@ -12,7 +12,7 @@ const MAX_KEY_BYTES: usize = 255;
 
 /// Returns the deduplication key of `message`. The key combines the destination with the `MESSAGE_KEY`
 /// property, or with `Message::original_id` if that property is not set.
-pub(super) fn inbox_key(message: &Message) -> Option<String> {
+pub(crate) fn inbox_key(message: &Message) -> Option<String> {
     message_key(message).map(|key| scoped(message, &key))
 }
 

@@ -1,11 +1,10 @@
-//! The transactional outbox and the deduplicating inbox.
+//! The transactional outbox.
 
 pub(crate) mod begin;
 mod delay;
 mod delay_store;
 mod driver;
 mod holds;
-pub(crate) mod inbox;
 mod job;
 pub(crate) mod keys;
 mod publish;
@@ -30,8 +29,6 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::begin::BeginWrite;
 pub use self::driver::Driver;
 use self::holds::Holds;
-pub use self::inbox::{Inbox, InboxError, InboxTransaction};
-pub use self::job::JobRow;
 pub use self::keys::MESSAGE_KEY;
 pub use self::relay::OutboxOptions;
 use self::relay::Relay;
@@ -59,8 +56,7 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unreachable, a privilege is missing, or the schema was created by a newer
     /// version of Corriere.
-    #[doc(hidden)]
-    pub async fn start(
+    pub(crate) async fn start(
         source: DataSource,
         factory: ConnectionFactory,
         options: OutboxOptions,
@@ -94,20 +90,17 @@ impl Outbox {
     }
 
     /// Lets the relay publish. Call this method once the application's subscriptions exist.
-    #[doc(hidden)]
-    pub fn open(&self) {
+    pub(crate) fn open(&self) {
         self.relay.opened.cancel();
     }
 
     /// Treats the rows that `listener` would receive from `source` as rejected, until [`Outbox::release_rows_for`].
-    #[doc(hidden)]
-    pub fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
+    pub(crate) fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
         self.relay.holds.add(listener, source);
     }
 
     /// Lets the rows that were held for `listener` succeed at their next retry.
-    #[doc(hidden)]
-    pub fn release_rows_for(&self, listener: &str) {
+    pub(crate) fn release_rows_for(&self, listener: &str) {
         self.relay.holds.remove(listener);
     }
 
@@ -115,13 +108,6 @@ impl Outbox {
     #[must_use]
     pub fn connection_factory(&self) -> &ConnectionFactory {
         &self.relay.factory
-    }
-
-    /// Returns the row of the recurring job `name`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn job(&self, name: &str) -> JobRow {
-        JobRow { relay: Arc::clone(&self.relay), name: keys::bounded(name.to_owned()) }
     }
 
     /// Returns the kind of database.

@@ -1,170 +1,134 @@
-//! Stores the instances of sagas.
+//! Sagas: listeners that share the stored state of one business process.
 //!
-//! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
-//! wait for each other instead of failing.
+//! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which is an inbox transaction
+//! that also locks the instance.
 //!
-//! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, its queue of early and
-//! failed messages and those behind them, and copies of its dead letters. Such a message is copied to the outbox, so it
-//! reaches its listener through the broker like any other message. Only the next message of the queue is ever sent.
-//! Timeouts and queued messages keep their rows until a step has processed them.
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `layer`, `context` | Join each handler call as a participant |
+//! | `call`, `admission` | Lock the instance, and choose the method or hold the message |
+//! | `failure` | Takes over a failed message, and counts its attempts |
+//! | `readiness`, `catch_up` | Hold the timeouts back until the inputs have caught up |
+//! | `store` | The tables, and the task that sends due messages |
 
-mod envelope;
-mod instance;
-mod operations;
-mod record;
-mod step;
-mod tables;
+mod admission;
+mod call;
+mod catch_up;
+mod context;
+mod failure;
+mod input;
+mod layer;
+mod reader;
+mod readiness;
+mod state;
+mod store;
+mod timeout;
 
+use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use corriere_core::Clock;
-use corriere_database::{DataSource, SqlError};
-use parking_lot::Mutex;
-use sqlx::AnyPool;
-use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use corriere_core::{Message, Timestamp};
+use corriere_templates::{Carries, ConversionError, DestinationRef, MessageConverter};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-pub use self::envelope::{Envelope, timeout_message};
-pub use self::instance::{Instance, MAX_QUEUED_MESSAGES, Place};
-use self::operations::CachedCounts;
-pub use self::operations::{InstanceCount, InstanceSummary};
-pub use self::record::{Event, EventKind, Queued, Record, Status};
-pub use self::step::Step;
-use self::step::Turns;
-use self::tables::{SCHEMA, Tables};
-use crate::outbox::{Outbox, OutboxOptions};
+pub use self::admission::{SagaRole, SagaRoute};
+pub use self::call::SagaCall;
+pub use self::input::SagaInput;
+pub(crate) use self::layer::SagaLayer;
+pub use self::reader::{SagaError, SagaSnapshot, Sagas};
+pub(crate) use self::readiness::{assume_caught_up, watch_inputs};
+pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
+pub use self::store::{
+    Event, EventKind, Instance, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued, Record,
+    SagaStore, Status, Step,
+};
+pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time after which a database that does not respond is considered unavailable.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The saga instances in one database. Any number of processes can share the database.
+/// The actions of a saga's method. They take effect together with the new state when the method
+/// succeeds, and not at all if it fails.
 ///
-/// Dropping the store stops its background task. All async methods are cancel safe.
-#[derive(Debug)]
-pub struct SagaStore {
-    shared: Arc<Shared>,
-    task: AbortOnDropHandle<()>,
+/// A method receives it as the argument `saga: &mut Saga<Self>`. `#[corriere::saga]` has an example.
+pub struct Saga<S> {
+    key: String,
+    converter: Arc<dyn MessageConverter>,
+    sends: Vec<(DestinationRef, Result<Message, ConversionError>)>,
+    /// The changes to the timeouts by method, in the order of the calls.
+    timeouts: Vec<(&'static str, TimeoutChange)>,
+    now: Timestamp,
+    is_completed: bool,
+    state: PhantomData<fn() -> S>,
 }
 
-#[derive(Debug)]
-struct Shared {
-    source: DataSource,
-    tables: Tables,
-    outbox: Arc<Outbox>,
-    /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
-    clock: Clock,
-    /// The name of each saga of the application, with its number of failing instances at the last measurement.
-    failing: Mutex<Vec<(&'static str, u64)>>,
-    /// The sagas whose due messages this process sends.
-    ready: Mutex<Vec<&'static str>>,
-    turns: Mutex<Turns>,
-    /// Locked while counting, so that concurrent requests do not repeat a slow count.
-    counts: tokio::sync::Mutex<CachedCounts>,
+enum TimeoutChange {
+    Set { due_at: Timestamp, json: serde_json::Result<String> },
+    Cancel,
 }
 
-impl SagaStore {
-    /// Creates or upgrades the tables, and starts the task that fires timeouts and deletes old instances.
-    ///
-    /// # Errors
-    /// Fails if the database is unreachable, or if a newer version of Corriere has created the tables.
-    pub async fn start(
-        source: DataSource,
-        pool: AnyPool,
-        outbox: Arc<Outbox>,
-        options: OutboxOptions,
-        clock: Clock,
-        sagas: &[&'static str],
-    ) -> Result<Self, SqlError> {
-        SCHEMA.migrate(&source).await?;
-        let tables = Tables { pool, dialect: source.dialect() };
-        let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
-        let (ready, turns, counts) = Default::default();
-        let shared = Arc::new(Shared { source, tables, outbox, clock, failing, ready, turns, counts });
-        let background = Arc::clone(&shared);
-        let task = tokio::spawn(async move {
-            tokio::join!(
-                background.poll(options.poll_interval),
-                background.maintain(options.inbox_retention)
-            );
-        });
-        Ok(Self { shared, task: AbortOnDropHandle::new(task) })
-    }
-
-    /// Stops the background task. Another process, or the next start, fires the remaining timeouts.
-    pub fn stop(&self) {
-        self.task.abort();
-    }
-
-    /// Returns the name of each saga, with its number of failing instances. The store measures them every 5 s.
+impl<S: SagaState> Saga<S> {
+    /// Returns the key of this instance, which is a `String` unless the saga has a `key_type`. A key of more than 255
+    /// bytes is replaced by its hash.
     #[must_use]
-    pub fn sagas(&self) -> Vec<(&'static str, u64)> {
-        self.shared.failing.lock().clone()
-    }
-
-    /// Selects the sagas whose due messages are sent. At first there are none, because a timeout must not overtake the
-    /// messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer one.
-    pub fn set_ready(&self, select: impl FnOnce() -> Vec<&'static str>) {
-        let mut ready = self.shared.ready.lock();
-        *ready = select();
-    }
-
-    /// Copies a batch of due messages to the outbox. Returns `false` if none was due.
-    ///
-    /// # Errors
-    /// Fails if the database is unavailable.
-    pub async fn release_due(&self) -> sqlx::Result<bool> {
-        Ok(self.shared.release_due().await?.is_some())
+    pub fn key(&self) -> S::Key {
+        self.key.parse().unwrap_or_else(|_| unreachable!("the key was parsed before the method was called"))
     }
 }
 
-impl Shared {
-    /// Returns the number of released messages, or `None` if none was due. Another process may be releasing them.
-    async fn release_due(&self) -> sqlx::Result<Option<usize>> {
-        let ready = self.ready.lock().clone();
-        let released = self.tables.release_due(&ready, self.clock.now()).await?;
-        if released.is_some() {
-            self.outbox.wake();
-        }
-        Ok(released)
+impl<S> Saga<S> {
+    /// Returns the time of the application's clock at the start of this step.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.now.0)
     }
 
-    async fn poll(&self, interval: Duration) {
-        let mut is_failing = false;
-        loop {
-            let result = timeout(RESPONSE_TIMEOUT, self.release_due()).await;
-            let result = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
-            if let Err(error) = &result
-                && !is_failing
-            {
-                tracing::warn!(database = %self.source, %error, "cannot fire saga timeouts; retrying");
-            }
-            is_failing = result.is_err();
-            if !matches!(result, Ok(Some(1..))) {
-                sleep(interval).await;
-            }
-        }
+    /// Sends `value` with the listener's converter. If the value cannot be converted or the destination is unknown,
+    /// the method's message is dead-lettered.
+    ///
+    /// To set headers or a delay, use a `Bean<JmsTemplate>` argument instead. Its sends join the same transaction.
+    pub fn send<T: Serialize + ?Sized>(&mut self, destination: impl Carries<T>, value: &T) {
+        self.sends.push((destination.into(), self.converter.encode(value)));
     }
 
-    async fn maintain(&self, retention: Duration) {
-        loop {
-            if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, self.measure_and_purge(retention)).await {
-                tracing::warn!(database = %self.source, %error, "cannot count failing sagas or delete old ones");
-            }
-            sleep(MAINTENANCE_INTERVAL).await;
-        }
+    /// Calls a `#[timeout]` method once, after a `Duration` or at a `SystemTime`. Setting a pending timeout again
+    /// replaces it. The timeout has the properties, the correlation id and the reply destination of the current message.
+    ///
+    /// If the instance had already completed, the current message is dead-lettered.
+    pub fn timeout(&mut self, timeout: SagaTimeout<S>, when: impl Into<Deadline>) {
+        self.timeout_with(timeout, when, &());
     }
 
-    async fn measure_and_purge(&self, retention: Duration) -> sqlx::Result<()> {
-        let mut sagas = self.failing.lock().clone();
-        for (saga, failing) in &mut sagas {
-            *failing = self.tables.count(saga, Status::Failing).await?;
-            for status in [Status::Waiting, Status::Completed, Status::Aborted] {
-                self.tables.purge(saga, status, retention).await?;
-            }
-        }
-        *self.failing.lock() = sagas;
-        Ok(())
+    /// Sets a [timeout](Self::timeout) whose method takes `payload`. The payload is stored as JSON. If it could not be
+    /// read back, the current message is dead-lettered.
+    pub fn timeout_with<P: Serialize + DeserializeOwned>(
+        &mut self,
+        timeout: SagaTimeout<S, P>,
+        when: impl Into<Deadline>,
+        payload: &P,
+    ) {
+        let json = serde_json::to_string(payload).and_then(|json| {
+            serde_json::from_str::<P>(&json)?;
+            Ok(json)
+        });
+        self.timeouts
+            .push((timeout.method, TimeoutChange::Set { due_at: when.into().resolve(self.now), json }));
+    }
+
+    /// Cancels a timeout. Its method is not called, even if the timeout is already due.
+    pub fn cancel_timeout<P>(&mut self, timeout: SagaTimeout<S, P>) {
+        self.timeouts.push((timeout.method, TimeoutChange::Cancel));
+    }
+
+    /// Ends this instance and cancels its timeouts. Its later messages are dead-lettered, unless their method has
+    /// `after_completion`, `restart_completed` or `ignore_late`, or there is a `#[missing]` method.
+    pub fn complete(&mut self) {
+        self.is_completed = true;
+    }
+}
+
+impl<S> fmt::Debug for Saga<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Saga").field("key", &self.key).finish_non_exhaustive()
     }
 }

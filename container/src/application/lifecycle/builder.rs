@@ -13,7 +13,7 @@ use corriere_templates::send_middleware::{SendLayer, SendMiddleware};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::extension::{self, Arguments, Extensions, Planned, Startup};
+use super::extension::{self, Arguments, Draft, Extensions, Phase, Planned, Startup};
 use super::jobs::JobTasks;
 use super::registrar::Launcher;
 use super::signals::Signals;
@@ -73,7 +73,7 @@ pub struct ApplicationBuilder {
     hooks: StartupHooks,
 }
 
-/// Takes the place of the application's extensions, which then do not start.
+/// Takes the place of the application's broker and management endpoint, which then do not start.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Harness {
@@ -286,9 +286,8 @@ impl ApplicationBuilder {
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
-        let (parsed, Plan { factories, beans, listeners, notices }) = self.plan()?;
-        let mut configuration =
-            self.document.with_listeners(&self.selected_listeners()).list(&self.listener_ids())?;
+        let (document, parsed, Plan { factories, beans, listeners, notices }) = self.plan()?;
+        let mut configuration = document.list(&self.listener_ids())?;
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
         }
@@ -366,7 +365,7 @@ impl ApplicationBuilder {
             _ = writeln!(std::io::stdout(), "{}", report?);
             return Err(Error::CheckOnly);
         }
-        let (configuration, plan) = self.plan()?;
+        let (document, configuration, plan) = self.plan()?;
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
@@ -376,13 +375,10 @@ impl ApplicationBuilder {
         let monitor = Monitor::start(&configuration.management);
         let connection_factories =
             plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
-        let (extensions, local_name) = match self.test_url() {
-            // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
-            Some(url) => (Extensions::default(), factories::vm_name(url).map(str::to_owned)),
-            None => {
-                let extensions = self.start_extensions(&configuration, &monitor, &standby_entered).await?;
-                (extensions, configuration.local_provider.map(|provider| provider.name))
-            }
+        let extensions = self.start_extensions(&configuration, &monitor, &standby_entered).await?;
+        let local_name = match self.test_url() {
+            Some(url) => factories::vm_name(url).map(str::to_owned),
+            None => configuration.local_provider.map(|provider| provider.name),
         };
 
         let Plan { factories, beans, mut listeners, .. } = plan;
@@ -397,7 +393,7 @@ impl ApplicationBuilder {
         }
         let launcher = Arc::new(Launcher {
             containers: ContainerSet::default(),
-            document: self.document.clone(),
+            document,
             listener_ids: self.listener_ids(),
             factories,
             beans: Arc::clone(&beans),
@@ -415,11 +411,6 @@ impl ApplicationBuilder {
         }
         let containers = launcher.containers.clone();
         let app = Application {
-            #[cfg(feature = "sql")]
-            publishers: super::publishers::Publishers::start(
-                &crate::listener_container::ListenerRegistry::new(&containers),
-                &beans,
-            ),
             containers,
             launcher,
             listeners,
@@ -435,18 +426,8 @@ impl ApplicationBuilder {
         for extension in &app.extensions.0 {
             extension.application_started(&app);
         }
-        app.monitor.set_running(Components {
-            listeners: app.listener_registry(),
-            factories: connection_factories,
-            #[cfg(feature = "sql")]
-            outboxes: app
-                .beans
-                .instances()
-                .filter_map(|(name, bean)| Some((name.to_owned(), bean.downcast()?)))
-                .collect(),
-            #[cfg(feature = "sql")]
-            saga_stores: app.beans.all().collect(),
-        });
+        app.monitor
+            .set_running(Components { listeners: app.listener_registry(), factories: connection_factories });
         Ok(app)
     }
 
@@ -466,7 +447,9 @@ impl ApplicationBuilder {
             health: &monitor.health(),
             standby,
         };
-        Extensions::start(&startup).await
+        // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
+        let first = if self.harness.is_some() { Phase::Application } else { Phase::Management };
+        Extensions::start(&startup, first).await
     }
 
     /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the
@@ -486,17 +469,15 @@ impl ApplicationBuilder {
         }
     }
 
+    pub(crate) fn document(&self) -> &Document {
+        &self.document
+    }
+
     /// Returns the listeners to start.
-    fn selected_listeners(&self) -> Vec<ListenerDef> {
+    pub(crate) fn selected_listeners(&self) -> Vec<ListenerDef> {
         let mut listeners = self.listeners.clone().unwrap_or_else(ListenerDef::all);
         listeners.extend_from_slice(&self.added_listeners);
         listeners
-    }
-
-    /// Returns whether the application has sagas but no data source.
-    pub(crate) fn needs_saga_database(&self) -> bool {
-        self.selected_listeners().iter().any(|listener| listener.saga.is_some())
-            && !self.document.contains(&["data_sources"])
     }
 
     /// Returns the listener ids that may be used in a `[listeners.ID]` table.
@@ -505,31 +486,42 @@ impl ApplicationBuilder {
         ListenerDef::all().iter().chain(explicit).map(|listener| listener.id).collect()
     }
 
-    fn plan(&self) -> Result<(Configuration, Plan), ConfigError> {
-        let listeners = &self.selected_listeners();
-        let mut document = self.document.with_listeners(listeners);
-        let mut default_database = None;
-        if self.needs_saga_database() {
-            let provider = document.read_partial(&self.listener_ids()).0.local_provider;
-            let directory = provider.and_then(|provider| provider.data_directory);
-            let url = defaults::saga_database_url(&directory.unwrap_or_default());
-            document.set(defaults::SAGA_DATABASE_KEY, url.clone());
-            default_database = Some(ConfigNotice::DefaultSagaDatabase { url });
+    /// Returns the configuration with the defaults of the extensions, its typed form, and the plan.
+    fn plan(&self) -> Result<(Document, Configuration, Plan), ConfigError> {
+        let (listeners, listener_ids) = (&self.selected_listeners(), &self.listener_ids());
+        let plannings = &extension::plannings();
+        let mut draft = Draft {
+            document: self.document.with_listeners(listeners),
+            factories: self.factories.clone(),
+            listeners,
+            listener_ids,
+            is_test: self.harness.is_some(),
+            notices: Vec::new(),
+            problems: ConfigErrors::default(),
+        };
+        for planning in plannings {
+            planning.add_defaults(&mut draft);
         }
-        let (mut configuration, mut all_errors) = document.read_partial(&self.listener_ids());
+        let Draft { document, factories: in_code, notices, problems: in_defaults, .. } = draft;
+        let (mut configuration, mut all_errors) = document.read_partial(listener_ids);
+        all_errors.add_later(in_defaults);
         let mut problems = ConfigErrors::default();
         let inputs = PlanInputs {
-            factories: &self.factories,
+            factories: &in_code,
             beans: &self.beans,
             url: self.test_url(),
             listeners,
             clock: &self.clock,
+            plannings,
+            arguments: &self.extension_arguments,
         };
-        let is_in_memory = defaults::needs_provider(&configuration, &inputs)
+        let has_default_provider = defaults::needs_provider(&configuration, &inputs)
             && extension::add_default_provider(&mut configuration, &mut all_errors);
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
-        plan.notices.extend(is_in_memory.then_some(ConfigNotice::InMemoryBroker));
-        plan.notices.extend(default_database);
+        if has_default_provider && configuration.local_provider.as_ref().is_some_and(|it| !it.is_persistent) {
+            plan.notices.push(ConfigNotice::InMemoryBroker);
+        }
+        plan.notices.extend(notices);
         let planned = Planned {
             configuration: &configuration,
             factories: if self.harness.is_some() { &[] } else { &plan.factories },
@@ -538,7 +530,7 @@ impl ApplicationBuilder {
         };
         extension::check(&planned, &mut problems);
         all_errors.add_later(problems);
-        all_errors.into_result((configuration, plan))
+        all_errors.into_result((document, configuration, plan))
     }
 }
 

@@ -1,16 +1,16 @@
 //! The interface through which a crate above this one takes part in an application's life.
 //!
-//! The embedded broker and the management endpoint are extensions. An [`Extension`] registers itself with `inventory`, so
+//! The embedded broker, the management endpoint and the SQL features are extensions. An [`Extension`] registers itself with `inventory`, so
 //! linking its crate is enough. It declares its own configuration table with [`corriere_config::ExternalTable`].
 //!
 //! ```text
-//! add_defaults → check → start → (beans, listeners) → application_started → … → (listeners, beans) → stop
+//! planning → check → start → (beans, listeners) → application_started
+//!                                              → application_stopping → (listeners, beans) → stop
 //! ```
 
 use std::any::Any;
 use std::fmt::Debug;
 use std::future::pending;
-use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::{Clock, cargo_feature};
@@ -23,6 +23,10 @@ use super::Application;
 pub use super::signals::Signals;
 use crate::application::Error;
 pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
+pub use crate::application::plan::in_definition;
+pub use crate::application::plan::planning::{
+    Arguments, DataSourceBean, DataSourcePlan, Draft, ListenerPlans, Planning,
+};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document, Location};
 use crate::observability::Health;
 
@@ -32,11 +36,16 @@ pub trait Extension: Sync {
     /// Returns the extension's place in the order of startup.
     fn phase(&self) -> Phase;
 
+    /// Returns what the extension adds to the plan, if anything.
+    fn planning(&self) -> Option<&dyn Planning> {
+        None
+    }
+
     /// Lets the extension configure a provider for an application that has no connection factory.
     fn add_default_provider(&self, _configuration: &mut Configuration) {}
 
     /// Reports the errors that can be found without starting anything.
-    fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors);
+    fn check(&self, _plan: &Planned<'_>, _problems: &mut ConfigErrors) {}
 
     /// Starts the extension, or returns `None` if the configuration does not ask for it. The future may be cancelled.
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error>;
@@ -51,6 +60,8 @@ pub enum Phase {
     Management,
     /// A provider that runs inside the application.
     Provider,
+    /// Work that belongs to the application itself, such as an outbox. Only this phase also starts under the test kit.
+    Application,
 }
 
 /// An extension that has started. Dropping it stops it abruptly.
@@ -58,6 +69,9 @@ pub enum Phase {
 pub trait RunningExtension: Any + Debug + Send + Sync {
     /// Called once, when the beans exist and the listeners have started.
     fn application_started(&self, _application: &Application) {}
+
+    /// Called once, when a graceful shutdown begins and before the listeners stop. Release the beans here.
+    fn application_stopping(&self) {}
 
     /// Returns a future that completes if the extension fails for good, also if that happens while it stops.
     fn failure(&self) -> BoxFuture<'static, Error> {
@@ -99,22 +113,16 @@ pub struct Startup<'a> {
     pub standby: &'a CancellationToken,
 }
 
-/// The values that the program gives to its extensions, by type.
-#[derive(Debug, Default)]
-pub struct Arguments(pub(crate) Vec<Arc<dyn Any + Send + Sync>>);
-
-impl Arguments {
-    #[must_use]
-    pub fn get<T: Any>(&self) -> Option<&T> {
-        self.0.iter().find_map(|argument| argument.downcast_ref())
-    }
-}
-
 /// Returns the extensions that are linked into the program, in the order in which they start.
 fn linked() -> Vec<&'static dyn Extension> {
     let mut extensions: Vec<_> = inventory::iter::<&dyn Extension>().copied().collect();
     extensions.sort_by_key(|extension| extension.phase());
     extensions
+}
+
+/// Returns the extensions that add to the plan.
+pub(crate) fn plannings() -> Vec<&'static dyn Planning> {
+    linked().into_iter().filter_map(Extension::planning).collect()
 }
 
 /// Lets the extensions configure a provider. Returns whether one has.
@@ -153,9 +161,10 @@ pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
 pub(crate) struct Extensions(pub(crate) Vec<Box<dyn RunningExtension>>);
 
 impl Extensions {
-    pub(crate) async fn start(startup: &Startup<'_>) -> Result<Self, Error> {
+    /// Starts the extensions of the phase `first` and of the later ones.
+    pub(crate) async fn start(startup: &Startup<'_>, first: Phase) -> Result<Self, Error> {
         let mut started = Self::default();
-        for extension in linked() {
+        for extension in linked().into_iter().filter(|extension| extension.phase() >= first) {
             if let Some(running) = extension.start(startup).await? {
                 started.0.insert(0, running);
             }

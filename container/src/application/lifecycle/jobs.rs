@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::application::Error;
-use crate::job::{BrokerStore, Job, JobSettings, JobStore};
+use crate::job::{BrokerStore, Job, JobSettings, JobStore, JobStores};
 use crate::listener_container::{
     ContainerSet, ContainerSettings, ContainerState, ListenerContainer, ListenerRegistry,
 };
@@ -19,13 +19,7 @@ pub(super) fn create_job(
 ) -> Result<Arc<Job>, Error> {
     let queue = listener.destination.clone();
     let store: Arc<dyn JobStore> = match &job.data_source {
-        #[cfg(feature = "sql")]
-        Some(name) => {
-            let outbox = listener.beans.named::<corriere_sql::Outbox>(name)?;
-            Arc::new(crate::job::SqlStore::new(&outbox, queue))
-        }
-        #[cfg(not(feature = "sql"))]
-        Some(name) => unreachable!("the plan rejects data source `{name}` without a database feature"),
+        Some(name) => listener.beans.named::<dyn JobStores>(name)?.job_store(queue),
         None => Arc::new(BrokerStore::new(listener.factory.clone(), queue)),
     };
     Ok(Arc::new(Job::new(id, job.clone(), store, listener.clock.clone())))

@@ -5,8 +5,6 @@ mod deadline;
 #[doc(hidden)]
 pub mod extension;
 mod jobs;
-#[cfg(feature = "sql")]
-pub(crate) mod publishers;
 mod registrar;
 mod run;
 pub(crate) mod runtime;
@@ -60,8 +58,6 @@ const SERVICE_PHASE: i32 = 0;
 /// ```
 #[derive(Debug)]
 pub struct Application {
-    #[cfg(feature = "sql")]
-    publishers: publishers::Publishers,
     // Field order is drop order: listeners, then the beans they use, then the extensions.
     containers: ContainerSet,
     launcher: Arc<Launcher>,
@@ -283,8 +279,9 @@ impl Application {
     /// Starts the deadline, and stops whatever has nothing to wait for from taking new work.
     fn begin_stop(&self, service_ended: &CancellationToken) -> Deadline {
         self.monitor.set_stopping();
-        #[cfg(feature = "sql")]
-        self.publishers.stop();
+        for extension in &self.extensions.0 {
+            extension.application_stopping();
+        }
         self.launcher.jobs.stop_all();
         self.containers.seal();
         let containers = self.containers();
@@ -340,8 +337,6 @@ impl Application {
     async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
-        #[cfg(feature = "sql")]
-        self.publishers.join().await;
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
         join_all(templates.iter().map(|template| close_template(template, deadline))).await;
@@ -399,8 +394,6 @@ mod tests {
     #[tokio::test]
     async fn failure_of_an_extension_during_shutdown_is_reported() {
         let app = Application {
-            #[cfg(feature = "sql")]
-            publishers: publishers::Publishers::default(),
             containers: ContainerSet::default(),
             launcher: Arc::default(),
             listeners: Vec::new(),

@@ -10,6 +10,7 @@ use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
+use super::extension::{self, Arguments};
 use super::jobs::{JobTasks, create_job};
 use crate::application::Error;
 use crate::application::plan::beans::ProvidedBean;
@@ -130,7 +131,15 @@ impl Launcher {
         let configuration = self.document.with_listeners(listeners).read(&self.listener_ids)?;
         let beans: Vec<_> =
             self.beans.instances().map(|(name, bean)| ProvidedBean::named(name, Arc::clone(bean))).collect();
-        let inputs = PlanInputs { factories: &[], beans: &beans, url: None, listeners, clock: &self.clock };
+        let inputs = PlanInputs {
+            factories: &[],
+            beans: &beans,
+            url: None,
+            listeners,
+            clock: &self.clock,
+            plannings: &extension::plannings(),
+            arguments: &Arguments::default(),
+        };
         Ok(plan_additional_listeners(&configuration, &inputs, self.factories.clone())?.pop())
     }
 

@@ -3,13 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 
-use corriere_core::ConnectionFactory;
 use corriere_core::nearest::nearest;
+use corriere_core::{ConnectionFactory, cargo_feature};
 use corriere_templates::{
     CompositeConverter, ConverterType, JmsTemplate, JmsTemplateBuilder, MessageConverter,
 };
 
 use super::converters::ConverterSettings;
+use super::planning::DataSourceBean;
 use super::type_names::check_type_name;
 use crate::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanDefinition, BeanInstance, BeanName, BeanOwner, BeanRequest,
@@ -164,38 +165,25 @@ impl BeanPlan {
         self.add(name, owner, vec![BeanRequest::of::<JmsTemplate>()], dependencies, source);
     }
 
-    /// Adds a bean defined by `[data_sources.NAME]`. `factory` is `None` if the data source's connection
-    /// factory could not be resolved, in which case the caller has already reported the error.
-    pub(crate) fn add_data_source(
+    /// Adds a bean defined by `[data_sources.NAME]`.
+    pub(crate) fn add_data_source(&mut self, name: &str, location: &Location, bean: DataSourceBean) {
+        let Some(constructor) = bean.constructor else { return self.add_unknown(name, location, bean.types) };
+        let owner = BeanOwner::Configuration(location.clone());
+        self.add(name, owner, bean.types, Vec::new(), Some(Source::Constructor(constructor)));
+    }
+
+    /// Reports a `[data_sources.NAME]` table in a program without a database feature.
+    pub(crate) fn add_unsupported_data_source(
         &mut self,
         name: &str,
         table: &DataSourceConfig,
-        factory: Option<ConnectionFactory>,
-        #[cfg_attr(not(feature = "sql"), expect(unused_variables, reason = "this build has no databases"))]
-        inputs: &super::PlanInputs<'_>,
         problems: &mut ConfigErrors,
     ) {
-        #[cfg(feature = "sql")]
-        let definition = factory.map(|factory| super::data_source::define(name, table, factory, inputs));
-        #[cfg(not(feature = "sql"))]
-        let definition = factory.map(|_| {
-            let feature = corriere_core::cargo_feature::of_database_url(&table.url.value.0);
-            let reason = format!("this data source {}", corriere_core::cargo_feature::required(feature));
-            Err(BeanBuildError::Constructor(reason.into()))
-        });
-        match definition {
-            Some(Ok((types, constructor))) => {
-                let owner = BeanOwner::Configuration(table.location.clone());
-                return self.add(name, owner, types, Vec::new(), Some(Source::Constructor(constructor)));
-            }
-            Some(Err(source)) => {
-                problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() });
-            }
-            None => {}
-        }
-        let guessed =
-            cfg_select! { feature = "sql" => super::data_source::possible_types(), _ => Vec::new() };
-        self.add_unknown(name, &table.location, guessed);
+        let feature = cargo_feature::of_database_url(&table.url.value.0);
+        let reason = format!("this data source {}", cargo_feature::required(feature));
+        let source = BeanBuildError::Constructor(reason.into());
+        problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() });
+        self.add_unknown(name, &table.location, Vec::new());
     }
 
     /// Adds a bean defined by `[beans.NAME]`.

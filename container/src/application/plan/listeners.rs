@@ -173,9 +173,7 @@ impl Planner<'_> {
         let container = self.container(table);
         let converter = self.converter(table.settings.message_converter.as_ref());
 
-        // `check_options` reports the conflict, with a better remedy than the bean errors that it would cause.
-        let arguments = if self.saga_conflict(listener).is_some() { &[] } else { listener.beans };
-        let mut dependencies = Dependency::from_arguments(arguments);
+        let mut dependencies = Dependency::from_arguments(listener.beans);
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
@@ -248,10 +246,6 @@ impl Planner<'_> {
         settings.recovery_interval = config.recovery_interval;
         settings.maximum_recovery_interval = config.maximum_recovery_interval;
         settings.options = config.options.clone();
-        #[cfg(feature = "sql")]
-        if listener.saga.is_some() {
-            settings.options.redelivery = self.saga_redelivery(&settings);
-        }
         Some(PlannedListener {
             listener: listener.clone(),
             container,

@@ -5,16 +5,13 @@ pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
 mod converters;
-#[cfg(feature = "sql")]
-mod data_source;
 pub(super) mod defaults;
 pub(super) mod factories;
 mod jobs;
 mod listener_options;
 mod listeners;
 mod notice;
-#[cfg(feature = "sql")]
-mod sagas;
+pub(super) mod planning;
 mod send_chain;
 mod subscriptions;
 #[cfg(test)]
@@ -31,8 +28,9 @@ pub use notice::ConfigNotice;
 use self::beans::{BeanPlan, PlannedConverter, PlannedTemplate, ProvidedBean, WiredBeans};
 use self::converters::{COMPOSITE, ConverterSettings, missing_feature};
 use self::factories::{NamedFactory, factories};
+use self::planning::{Arguments, DataSourcePlan, ListenerPlans, Planning};
 use self::type_names::{check_type_name, converter_types};
-use crate::beans::BeanType;
+use crate::beans::{BeanOwner, BeanType, Dependent};
 use crate::config::{
     ConfigError, ConfigErrors, Configuration, Location, MessageConverterConfig, Setting, TemplateConfig,
     UnknownDestination, known_names, unknown_name,
@@ -50,7 +48,6 @@ pub(super) struct Plan {
 
 /// The components and overrides that are supplied in code. They are combined with the configuration to build
 /// a [`Plan`].
-#[derive(Debug)]
 pub(super) struct PlanInputs<'a> {
     /// Connection factories registered in code.
     pub(super) factories: &'a [(String, ConnectionFactory)],
@@ -60,6 +57,8 @@ pub(super) struct PlanInputs<'a> {
     pub(super) url: Option<&'a str>,
     pub(super) listeners: &'a [ListenerDef],
     pub(super) clock: &'a Clock,
+    pub(super) plannings: &'a [&'static dyn Planning],
+    pub(super) arguments: &'a Arguments,
 }
 
 impl Plan {
@@ -79,13 +78,8 @@ impl Plan {
         planner.data_sources();
         planner.templates();
         planner.default_template();
-        let (dependents, listeners) = planner.listeners();
+        let (dependents, listeners) = planner.listeners_with_extensions();
         planner.check_client_ids(&listeners);
-        #[cfg(feature = "sql")]
-        {
-            planner.check_saga_inputs(&listeners);
-            planner.check_inbox_subscriptions(&listeners);
-        }
         let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
         Self { factories, beans, listeners, notices }
@@ -105,12 +99,7 @@ pub(super) fn plan_additional_listeners(
     }
     let mut planner =
         Planner { configuration, inputs, factories, beans, problems: &mut problems, notices: Vec::new() };
-    let (dependents, listeners) = planner.listeners();
-    #[cfg(feature = "sql")]
-    {
-        planner.check_saga_inputs(&listeners);
-        planner.check_inbox_subscriptions(&listeners);
-    }
+    let (dependents, listeners) = planner.listeners_with_extensions();
     planner.notices.iter().for_each(ConfigNotice::log);
     planner.beans.wire(&dependents, planner.problems);
     problems.into_result(listeners)
@@ -191,9 +180,47 @@ impl Planner<'_> {
             let (dependent, key) =
                 (format!("data source `{name}`"), format!("data_sources.{name}.connection_factory"));
             let factory = self.factory(table.connection_factory.as_ref(), &dependent, &key);
-            let factory = factory.map(|named| named.factory);
-            self.beans.add_data_source(name, table, factory, self.inputs, self.problems);
+            let Some(planning) = self.inputs.plannings.first() else {
+                self.beans.add_unsupported_data_source(name, table, self.problems);
+                continue;
+            };
+            let source = DataSourcePlan {
+                name,
+                table,
+                factory: factory.map(|named| named.factory),
+                configuration: self.configuration,
+                listeners: self.inputs.listeners,
+                clock: self.inputs.clock,
+                arguments: self.inputs.arguments,
+                is_test: self.inputs.url.is_some(),
+            };
+            self.beans.add_data_source(
+                name,
+                &table.location,
+                planning.define_data_source(&source, self.problems),
+            );
         }
+    }
+
+    /// Resolves the listeners, and lets the extensions check and complete them.
+    fn listeners_with_extensions(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
+        let (mut dependents, mut listeners) = self.listeners();
+        let mut plans = ListenerPlans {
+            listeners: &mut listeners,
+            configuration: self.configuration,
+            factories: &self.factories,
+            notices: &mut self.notices,
+            problems: self.problems,
+            conflicting: Vec::new(),
+        };
+        for planning in self.inputs.plannings {
+            planning.plan_listeners(&mut plans);
+        }
+        dependents.retain(|dependent| match &dependent.owner {
+            BeanOwner::Listener { id } => !plans.conflicting.contains(&id.as_str()),
+            _ => true,
+        });
+        (dependents, listeners)
     }
 
     fn templates(&mut self) {
@@ -346,6 +373,7 @@ impl Planner<'_> {
 }
 
 /// Returns the source location to report when the setting `key` in a listener's definition is invalid.
-fn in_definition(listener: &ListenerDef, key: &str) -> Location {
+#[must_use]
+pub fn in_definition(listener: &ListenerDef, key: &str) -> Location {
     Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
 }

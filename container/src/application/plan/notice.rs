@@ -33,6 +33,18 @@ pub enum ConfigNotice {
 }
 
 impl ConfigNotice {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inbox_without_durable_subscription(listener: &'static str) -> Self {
+        Self::InboxWithoutDurableSubscription { listener }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn default_saga_database(url: String) -> Self {
+        Self::DefaultSagaDatabase { url }
+    }
+
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::DefaultSagaDatabase { .. } => tracing::info!("{self}"),

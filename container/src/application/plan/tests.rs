@@ -20,7 +20,15 @@ fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), S
     let document = Document::from_text("config.toml", text).map_err(|error| error.to_string())?;
     let (mut configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
     let (clock, listeners) = (Clock::system(), [listener]);
-    let inputs = PlanInputs { factories: &[], beans: &[], url: None, listeners: &listeners, clock: &clock };
+    let inputs = PlanInputs {
+        factories: &[],
+        beans: &[],
+        url: None,
+        listeners: &listeners,
+        clock: &clock,
+        plannings: &[],
+        arguments: &Arguments::default(),
+    };
     // Data sources are left out of the plan, because their beans would connect to a database.
     let data_sources = std::mem::take(&mut configuration.data_sources);
     let plan = Plan::new(&configuration, &inputs, &mut problems);
@@ -252,7 +260,15 @@ fn factory_registered_in_code_cannot_reuse_the_name_of_a_configured_factory() {
     let configuration = document.read(&[]).expect("valid configuration");
     let factory = ConnectionFactory::from_url("vm://other").expect("valid URL");
     let (clock, factories) = (Clock::system(), [("main".to_owned(), factory)]);
-    let inputs = PlanInputs { factories: &factories, beans: &[], url: None, listeners: &[], clock: &clock };
+    let inputs = PlanInputs {
+        factories: &factories,
+        beans: &[],
+        url: None,
+        listeners: &[],
+        clock: &clock,
+        plannings: &[],
+        arguments: &Arguments::default(),
+    };
     let mut problems = ConfigErrors::default();
     Plan::new(&configuration, &inputs, &mut problems);
     let message = problems.into_result(()).expect_err("duplicate name should be rejected").to_string();

@@ -51,18 +51,6 @@ impl Sampler {
         for reason in DiscardReason::ALL {
             counter!("corriere_discarded_messages_total", "reason" => reason.name()).absolute(reason.total());
         }
-        #[cfg(feature = "sql")]
-        for (data_source, outbox) in &components.outboxes {
-            sample_outbox(data_source, outbox.last_status());
-        }
-        #[cfg(feature = "sql")]
-        for (saga, failing) in components.saga_stores.iter().flat_map(|store| store.sagas()) {
-            describe_gauge!(
-                "corriere_saga_failing_instances",
-                "Instances with a message that they failed to process."
-            );
-            gauge!("corriere_saga_failing_instances", "saga" => saga).set(failing as f64);
-        }
     }
 
     fn sample_lags(&self) {
@@ -98,22 +86,6 @@ impl Sampler {
                 gauge!(name, "listener" => id).set(status.as_ref().map_or(0, read) as f64);
             }
         }
-    }
-}
-
-#[cfg(feature = "sql")]
-fn sample_outbox(data_source: &str, status: corriere_sql::OutboxStatus) {
-    for (name, description, value) in [
-        (
-            "corriere_outbox_lag_seconds",
-            "Age of the oldest unpublished outbox row.",
-            status.lag.as_secs_f64(),
-        ),
-        ("corriere_outbox_pending_messages", "Unpublished outbox rows.", status.pending as f64),
-        ("corriere_outbox_failing_messages", "Outbox rows whose last send failed.", status.failing as f64),
-    ] {
-        describe_gauge!(name, description);
-        gauge!(name, "data_source" => data_source.to_owned()).set(value);
     }
 }
 

@@ -1,6 +1,10 @@
 //! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate
 //! messages.
 
+mod argument;
+mod deadlock;
+mod unit_of_work;
+
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -12,9 +16,10 @@ use sqlx::{Any, Pool, Transaction};
 use thiserror::Error;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::begin::BeginWrite;
-use super::driver::Driver;
-use super::{keys, send};
+pub(crate) use self::argument::{begin_error, transaction_arguments};
+pub(crate) use self::deadlock::TrackResponder;
+pub(crate) use self::unit_of_work::UnitOfWork;
+use crate::outbox::{BeginWrite, Driver, keys, send};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
@@ -68,9 +73,8 @@ pub enum InboxError {
     Database(#[from] sqlx::Error),
 }
 
-/// The container's handle to the transaction of an [`Inbox`]. Dropping the handle rolls the transaction back.
-#[doc(hidden)]
-pub trait InboxTransaction: Debug + Send + Sync {
+/// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the transaction back.
+pub(crate) trait InboxTransaction: Debug + Send + Sync {
     /// Writes `sends` to the outbox and commits.
     fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>>;
 }
@@ -79,8 +83,7 @@ impl<DB: Driver> Inbox<DB> {
     /// Begins a transaction that records the idempotency keys of `messages`. If another transaction has
     /// already inserted one of the keys, the table's primary key constraint blocks this call until that
     /// transaction ends.
-    #[doc(hidden)]
-    pub async fn begin(
+    async fn begin(
         pool: &Pool<DB>,
         listener: &str,
         messages: Vec<&Message>,

@@ -3,11 +3,10 @@
 use std::fmt::{self, Display};
 use std::marker::PhantomData;
 
-use corriere_sql::saga::{SagaStore, Status};
-use corriere_sql::sqlx;
+use super::store::{SagaStore, Status};
 
 use super::state::{SagaState, read_state};
-use crate::beans::{Bean, Beans};
+use corriere_container::beans::{Bean, Beans};
 
 /// A cloneable handle that reads the instances of the saga `S`, for example in an HTTP handler.
 ///

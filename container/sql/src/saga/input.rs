@@ -1,5 +1,7 @@
 //! The ways in which a listener can feed a saga.
 
+use corriere_container::listener::ListenerDef;
+
 /// What the destination of a listener is to its saga.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SagaInput {
@@ -17,4 +19,11 @@ pub enum SagaInput {
         /// The name that the saga sends to.
         queue: &'static str,
     },
+}
+
+impl SagaInput {
+    /// Returns what `#[corriere::saga]` has declared, or `None` if `listener` belongs to no saga.
+    pub(crate) fn of(listener: &ListenerDef) -> Option<Self> {
+        listener.details?.downcast_ref().copied()
+    }
 }

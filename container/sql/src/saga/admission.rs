@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use super::store::{Instance, Place, Status};
 use corriere_core::{Message, Timestamp};
-use corriere_sql::saga::{Instance, Place, Status};
 use corriere_templates::requests;
 
 /// How long a message waits for the start of its instance.

@@ -10,14 +10,14 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::envelope::{self, deduplication_key};
 use super::{Instance, SagaStore};
-use crate::outbox::inbox::{insert_key, verify_open};
-use crate::outbox::{Driver, Inbox, InboxError, InboxTransaction, Outbox, keys, send};
+use crate::inbox::{Inbox, InboxError, InboxTransaction, insert_key, verify_open};
+use crate::outbox::{Driver, Outbox, keys, send};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 
 /// An inbox transaction that has locked one instance. Committing it writes the changes to
-/// [`instance`](Self::instance), and dropping it rolls back.
+/// the instance, and dropping it rolls back.
 #[derive(Debug)]
 pub struct Step {
     transaction: Arc<Mutex<Transaction<'static, Any>>>,
@@ -26,11 +26,11 @@ pub struct Step {
     listener: String,
     inbox_key: String,
     /// The locked instance.
-    pub instance: Instance,
+    pub(crate) instance: Instance,
     /// Whether the application has used the transaction, and may have ignored an error that aborted it.
-    pub is_shared: bool,
+    pub(crate) is_shared: bool,
     /// Whether the message can return with the same key, and must not be skipped as a duplicate then.
-    pub can_return: bool,
+    pub(crate) can_return: bool,
 }
 
 impl SagaStore {

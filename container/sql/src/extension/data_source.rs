@@ -1,15 +1,21 @@
 //! Defines the bean for a `[data_sources.NAME]` table, which provides connection pools, an outbox and the store of
 //! its sagas.
 
+use corriere_config::{ConfigError, ConfigErrors, DataSourceConfig};
+use corriere_container::beans::{
+    Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
+};
+use corriere_container::extension::{DataSourceBean, DataSourcePlan};
+use corriere_container::job::JobStores;
+use corriere_container::listener::ListenerDef;
 use corriere_core::ConnectionFactory;
-use corriere_sql::saga::SagaStore;
-use corriere_sql::sqlx::pool::PoolOptions;
-use corriere_sql::sqlx::{self, Any, Database, Executor};
-use corriere_sql::{DataSource, Dialect, Outbox, OutboxOptions, SqlError};
+use corriere_database::{DataSource, Dialect, SqlError};
+use sqlx::pool::PoolOptions;
+use sqlx::{Any, Database, Executor};
 
-use super::PlanInputs;
-use crate::beans::{Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind};
-use crate::config::DataSourceConfig;
+use crate::inbox::transaction_arguments;
+use crate::outbox::{Outbox, OutboxOptions};
+use crate::saga::SagaStore;
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
@@ -49,7 +55,7 @@ impl PoolType {
 
 /// Returns every type that a data source can be injected as. A misconfigured data source is assumed to
 /// provide all of these types, so that the beans that depend on it do not cause further errors.
-pub(super) fn possible_types() -> Vec<BeanRequest> {
+fn possible_types() -> Vec<BeanRequest> {
     let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite].into_iter().flat_map(PoolType::all);
     pools
         .map(|pool| pool.request)
@@ -58,10 +64,10 @@ pub(super) fn possible_types() -> Vec<BeanRequest> {
 }
 
 /// Returns the names of the sagas that select the data source `name`, or none in particular.
-fn sagas_in(name: &str, inputs: &PlanInputs<'_>) -> Vec<&'static str> {
+fn sagas_in(name: &str, listeners: &[ListenerDef]) -> Vec<&'static str> {
     let mut sagas = Vec::new();
-    for listener in inputs.listeners {
-        if let (Some(saga), Some(step)) = (listener.saga, listener.inbox_arguments().next())
+    for listener in listeners {
+        if let (Some(saga), Some(step)) = (listener.saga, transaction_arguments(listener).next())
             && step.bean.is_none_or(|selected| selected == name)
             && !sagas.contains(&saga)
         {
@@ -71,20 +77,30 @@ fn sagas_in(name: &str, inputs: &PlanInputs<'_>) -> Vec<&'static str> {
     sagas
 }
 
+pub(super) fn define(plan: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean {
+    match plan.factory.clone().map(|factory| define_valid(plan, factory)) {
+        Some(Ok((types, constructor))) => return DataSourceBean { types, constructor: Some(constructor) },
+        Some(Err(source)) => {
+            problems.push(ConfigError::Bean { location: plan.table.location.clone(), source: source.into() });
+        }
+        None => {}
+    }
+    DataSourceBean { types: possible_types(), constructor: None }
+}
+
 /// Validates the database URL. Returns the types that the bean can be injected as, and the bean's
 /// constructor.
-pub(super) fn define(
-    name: &str,
-    table: &DataSourceConfig,
+fn define_valid(
+    plan: &DataSourcePlan<'_>,
     factory: ConnectionFactory,
-    inputs: &PlanInputs<'_>,
 ) -> Result<(Vec<BeanRequest>, BeanConstructor), BeanBuildError> {
+    let table = plan.table;
     let build_error = |error: SqlError| BeanBuildError::Constructor(error.into());
     let source = DataSource::from_url(&table.url.value.0).map_err(build_error)?;
     let pools = PoolType::all(source.dialect());
     let mut types: Vec<_> =
         pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
-    let (sagas, clock) = (sagas_in(name, inputs), inputs.clock.clone());
+    let (sagas, clock) = (sagas_in(plan.name, plan.listeners), plan.clock.clone());
     if !sagas.is_empty() {
         types.push(BeanRequest::of::<SagaStore>());
     }
@@ -99,7 +115,8 @@ pub(super) fn define(
             .await
             .map_err(build_error)?;
         let outbox = Bean::new(outbox);
-        let bean = BeanInstance::new(outbox.clone());
+        let bean =
+            BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
         let mut bean = pools
             .iter()
             .try_fold(bean, |bean, pool| (pool.add_to)(bean, &source, &table))

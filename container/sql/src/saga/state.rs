@@ -3,12 +3,12 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use corriere_sql::saga::Instance;
+use super::store::Instance;
 use serde::de::value::Error as ProbeError;
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserializer, Serialize};
 
-use crate::listener::{IntoListenerError, ListenerError, returned};
+use corriere_container::listener::{IntoListenerError, ListenerError, returned};
 
 /// The state of a saga. `#[corriere::saga]` implements this trait for a type that has `Serialize` and `Deserialize`.
 pub trait SagaState: JsonState + Send + 'static {

@@ -4,9 +4,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::store::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
 use corriere_core::{DiscardReason, Message, SendOptions, Timestamp};
-use corriere_sql::saga::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
-use corriere_sql::{InboxError, InboxTransaction, Outbox};
 use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
@@ -14,12 +13,13 @@ use corriere_templates::telemetry::{SPAN_TARGET, SendObservation};
 use tracing::{Instrument, Span, info_span};
 
 use super::admission::{Admission, SagaRole, SagaRoute, admit};
+use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::state::{check_version, read_state, write_state};
 use super::{Saga, SagaState, TimeoutChange};
-use crate::beans::BeanRequest;
-use crate::listener::inbox::begin_error;
-use crate::listener::saga_context::{SagaContext, SagaTarget};
-use crate::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
+use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
+use crate::outbox::Outbox;
+use corriere_container::beans::BeanRequest;
+use corriere_container::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
 
 /// The time after which a message that reached an outdated program is delivered again.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
@@ -72,9 +72,9 @@ impl SagaCall {
         if !T::IS_PAYLOAD {
             return T::from_delivery(invocation).await;
         }
-        let converter = std::mem::replace(&mut invocation.converter, Arc::new(JsonConverter::new()));
+        let converter = invocation.replace_converter(Arc::new(JsonConverter::new()));
         let argument = T::from_delivery(invocation).await;
-        invocation.converter = converter;
+        invocation.replace_converter(converter);
         argument
     }
 
@@ -154,12 +154,11 @@ impl SagaCall {
         key: &str,
     ) -> Result<Self, ListenerError> {
         let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
-        invocation.check_outbox(&outbox)?;
+        UnitOfWork::check(invocation, &outbox)?;
         let (step, inbox) =
             store.begin(saga, route.name, key, invocation.message()).await.map_err(begin_error)?;
-        invocation.begin_unit_of_work(outbox);
+        UnitOfWork::new(invocation, outbox).with_inbox(inbox).join(invocation);
         let (context, key) = (context(invocation)?, step.instance.key());
-        *context.inbox.get_mut() = Some(inbox);
         context.target = Some(SagaTarget {
             key: key.to_owned(),
             route: route.name.to_owned(),
@@ -214,8 +213,9 @@ impl SagaCall {
         invocation: &mut Invocation,
         due_at: Option<Timestamp>,
     ) -> Result<(), ListenerError> {
+        let listener = listener(invocation)?;
         let message = invocation.message();
-        let Some(queue) = invocation.saga.as_ref().and_then(|context| context.return_queue(message)) else {
+        let Some(queue) = listener.return_queue(message) else {
             let reason = "cannot take this message yet, and a forwarded message can wait only if its method has a single queue";
             return Err(self.reject(invocation, reason));
         };
@@ -275,16 +275,15 @@ impl SagaCall {
         saga: Saga<S>,
         state: Option<S>,
     ) -> Result<(), ListenerError> {
-        let context = context(invocation)?;
-        self.step.is_shared = context.inbox.get_mut().take().is_none();
-        let (resolver, send_chain) = (Arc::clone(&context.resolver), context.send_chain.clone());
+        let listener = listener(invocation)?;
+        self.step.is_shared = !UnitOfWork::of(invocation).is_some_and(UnitOfWork::drop_inbox);
         if let Some(state) = state {
             write_state(&mut self.step.instance, &state)?;
         }
         for (destination, message) in saga.sends {
-            let destination = destination.resolve(&*resolver).map_err(ListenerError::dead_letter)?;
+            let destination = destination.resolve(&*listener.resolver).map_err(ListenerError::dead_letter)?;
             let mut message = message.map_err(ListenerError::dead_letter)?;
-            let span = send_chain.run(&destination, &mut message)?;
+            let span = listener.send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
             let observation = SendObservation::start(span, &destination, &message);
             let sent = invocation.session().send_owned(&destination, message, &SendOptions::default()).await;
@@ -323,11 +322,10 @@ impl SagaCall {
         let json = json.map_err(|error| {
             refuse(&format!("its payload cannot be stored as JSON and read back: {error}"))
         })?;
-        let queue = context(invocation)?
-            .timeout_queue(saga, method)
-            .ok_or_else(|| refuse("its queue has an invalid name"))?;
+        let listener = listener(invocation)?;
+        let queue = listener.timeout_queue(method).ok_or_else(|| refuse("its queue has an invalid name"))?;
         let mut message = timeout_message(json, invocation.message());
-        let _span = context(invocation)?.send_chain.run(&queue, &mut message)?;
+        let _span = listener.send_chain.run(&queue, &mut message)?;
         Ok(instance.set_timeout(method, &queue, due_at, message)?)
     }
 
@@ -336,7 +334,9 @@ impl SagaCall {
         let Self { saga, method, mut step, .. } = self;
         step.instance.log(method, kind, detail);
         step.can_return = step.instance.queued(invocation.message()).is_some();
-        invocation.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
+        if let Some(work) = UnitOfWork::of(invocation) {
+            work.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
+        }
     }
 }
 
@@ -351,7 +351,7 @@ fn canonical_key<S: SagaState>(key: &str) -> Result<String, ListenerError> {
 }
 
 fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
-    invocation.saga.as_mut()?.target.as_mut()
+    invocation.participant::<SagaContext>()?.target.as_mut()
 }
 
 /// A step that is counted when it commits. Middleware can still roll it back, and call the method again.
@@ -384,7 +384,11 @@ pub(super) fn count(saga: &'static str, kind: EventKind) {
 }
 
 fn context(invocation: &mut Invocation) -> Result<&mut SagaContext, ListenerError> {
-    invocation.saga.as_deref_mut().ok_or_else(|| "a saga's method can run only in its own listener".into())
+    invocation.participant().ok_or_else(|| "a saga's method can run only in its own listener".into())
+}
+
+fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerError> {
+    Ok(Arc::clone(&context(invocation)?.listener))
 }
 
 /// Creates the span of a method. It belongs to the trace of the instance's start, also if the message came from another

@@ -1,5 +1,7 @@
 //! The context of one handler call.
 
+mod participant;
+
 use std::fmt;
 use std::sync::Arc;
 
@@ -8,6 +10,7 @@ use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
 use parking_lot::Mutex;
 
+pub use self::participant::{Custody, FailedDelivery, Participant};
 use super::{BoxFuture, ListenerError, ListenerThread, Shutdown, ShuttingDown};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 
@@ -21,13 +24,10 @@ pub struct Invocation {
     success_actions: SuccessActions,
     /// Whether this call already holds the locks on its idempotency keys, so that a retry must not lock them again.
     pub(crate) holds_key_locks: bool,
-    /// The open database transaction, if the handler has an `Inbox` argument.
-    #[cfg(feature = "sql")]
-    pub(super) unit_of_work: Option<super::unit_of_work::UnitOfWork>,
-    /// Set if the handler is a method of a saga.
-    #[cfg(feature = "sql")]
-    pub(crate) saga: Option<Box<super::saga_context::SagaContext>>,
-    pub(crate) converter: Arc<dyn MessageConverter>,
+    participants: Vec<Box<dyn Participant>>,
+    /// Whether the handler was skipped, because its message had already been processed.
+    pub(crate) was_duplicate: bool,
+    converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
     /// `None` outside a container.
@@ -52,10 +52,8 @@ impl Invocation {
             batch: Vec::new(),
             success_actions: SuccessActions::default(),
             holds_key_locks: false,
-            #[cfg(feature = "sql")]
-            unit_of_work: None,
-            #[cfg(feature = "sql")]
-            saga: None,
+            participants: Vec::new(),
+            was_duplicate: false,
             converter,
             beans,
             thread: None,
@@ -153,6 +151,12 @@ impl Invocation {
     #[must_use]
     pub fn converter(&self) -> &Arc<dyn MessageConverter> {
         &self.converter
+    }
+
+    /// Makes the following arguments use `converter`, and returns the previous one.
+    #[doc(hidden)]
+    pub fn replace_converter(&mut self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
+        std::mem::replace(&mut self.converter, converter)
     }
 
     /// Returns the bean of type `T` for the handler argument that is being extracted.

@@ -6,14 +6,14 @@ use corriere_core::Timestamp;
 use parking_lot::Mutex;
 
 /// How often [`CatchUp::sample`] is called.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The consecutive idle samples after which the destination is taken to be empty. They last 2 s, because a listener
 /// also looks idle during a redelivery delay, which is 1 s by default.
 const IDLE_SAMPLES: u32 = 40;
 
 /// Holds `None` once the listener has caught up.
 #[derive(Debug)]
-pub(crate) struct CatchUp(Mutex<Option<Behind>>);
+pub(super) struct CatchUp(Mutex<Option<Behind>>);
 
 #[derive(Debug)]
 struct Behind {
@@ -27,22 +27,22 @@ impl CatchUp {
         Self(Mutex::new(Some(Behind { since: now, idle_samples: 0 })))
     }
 
-    pub(crate) fn is_done(&self) -> bool {
+    pub(super) fn is_done(&self) -> bool {
         self.0.lock().is_none()
     }
 
     /// Records that the listener cannot process messages at the moment.
-    pub(crate) fn fall_behind(&self, now: Timestamp) {
+    pub(super) fn fall_behind(&self, now: Timestamp) {
         *self.0.lock() = Some(Behind { since: now, idle_samples: 0 });
     }
 
     /// Records that the listener has processed everything that was sent until `time`.
-    pub(crate) fn reach(&self, time: Timestamp) {
+    pub(super) fn reach(&self, time: Timestamp) {
         self.0.lock().take_if(|behind| time > behind.since);
     }
 
     /// Records whether a listener that can receive is idle.
-    pub(crate) fn sample(&self, is_idle: bool) {
+    pub(super) fn sample(&self, is_idle: bool) {
         let mut state = self.0.lock();
         let Some(behind) = &mut *state else { return };
         behind.idle_samples = if is_idle { behind.idle_samples + 1 } else { 0 };

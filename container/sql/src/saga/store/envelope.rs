@@ -15,19 +15,19 @@ const SOURCE: &str = "corriereSagaSource";
 
 /// The recipient of a message that an instance has sent to itself.
 #[derive(Clone, Copy, Debug)]
-pub struct Envelope<'a> {
+pub(crate) struct Envelope<'a> {
     /// The stored key of the instance.
-    pub key: &'a str,
+    pub(crate) key: &'a str,
     /// The name of the method.
-    pub method: &'a str,
+    pub(crate) method: &'a str,
     /// The id of the timeout, if the message is one.
-    pub timeout_id: Option<&'a str>,
+    pub(crate) timeout_id: Option<&'a str>,
 }
 
 impl<'a> Envelope<'a> {
     /// Returns the envelope of `message`, or `None` if somebody else has sent it.
     #[must_use]
-    pub fn of(message: &'a Message) -> Option<Self> {
+    pub(crate) fn of(message: &'a Message) -> Option<Self> {
         let text = |name| message.properties().get(name).and_then(Value::as_str);
         Some(Self { key: text(INSTANCE_KEY)?, method: text(METHOD)?, timeout_id: text(TIMEOUT_ID) })
     }
@@ -59,7 +59,7 @@ pub(super) fn strip(message: &mut Message) {
 
 /// Creates a timeout message that has the headers of `cause`, except for those that describe its body or its delivery.
 #[must_use]
-pub fn timeout_message(json: String, cause: &Message) -> Message {
+pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
     let mut message = Message::from_text(json);
     for (name, value) in cause.properties().iter() {
         let is_from_provider = name.starts_with("JMS") && name != GROUP_ID;

@@ -1,0 +1,99 @@
+//! The health and the metrics of an application's data sources.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use corriere_container::beans::Beans;
+use corriere_container::observability::{ComponentHealth, HealthIndicator, HealthStatus, Probe};
+use futures_util::future::{BoxFuture, join_all};
+
+use crate::outbox::Outbox;
+use crate::saga::SagaStore;
+
+/// The references are weak, because the health checks outlive the beans.
+#[derive(Debug)]
+pub(super) struct DataSources {
+    outboxes: Vec<(String, Weak<Outbox>)>,
+    #[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only the metrics show sagas"))]
+    saga_stores: Vec<Weak<SagaStore>>,
+}
+
+impl DataSources {
+    pub(super) fn of(beans: &Beans) -> Self {
+        let outboxes = beans.all_named::<Outbox>();
+        Self {
+            outboxes: outboxes
+                .map(|(name, outbox)| (name.to_owned(), Arc::downgrade(&outbox.into_arc())))
+                .collect(),
+            saga_stores: beans.all::<SagaStore>().map(|store| Arc::downgrade(&store.into_arc())).collect(),
+        }
+    }
+
+    fn outboxes(&self) -> impl Iterator<Item = (&str, Arc<Outbox>)> {
+        self.outboxes.iter().filter_map(|(name, outbox)| Some((name.as_str(), outbox.upgrade()?)))
+    }
+}
+
+impl HealthIndicator for DataSources {
+    /// A restart would not end an outage of a database, so only the readiness check asks.
+    fn check(&self, _: Probe<'_>, _: bool) -> Vec<(String, ComponentHealth)> {
+        Vec::new()
+    }
+
+    fn check_connections(&self, timeout: Duration) -> BoxFuture<'_, Vec<(String, ComponentHealth)>> {
+        let mut checks = Vec::new();
+        for (name, outbox) in self.outboxes() {
+            let component = format!("data_sources.{name}");
+            checks.push(async move { (component, check_database(&outbox, timeout).await) });
+        }
+        Box::pin(join_all(checks))
+    }
+
+    #[cfg(feature = "metrics")]
+    fn sample_metrics(&self, is_running: bool) {
+        if !is_running {
+            return;
+        }
+        for (data_source, outbox) in self.outboxes() {
+            sample_outbox(data_source, outbox.last_status());
+        }
+        for (saga, failing) in
+            self.saga_stores.iter().filter_map(Weak::upgrade).flat_map(|store| store.sagas())
+        {
+            const NAME: &str = "corriere_saga_failing_instances";
+            metrics::describe_gauge!(NAME, "Instances with a message that they failed to process.");
+            metrics::gauge!(NAME, "saga" => saga).set(failing as f64);
+        }
+    }
+}
+
+async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
+    match (tokio::time::timeout(timeout, outbox.is_idle()).await, outbox.last_status().failing) {
+        (Ok(Ok(_)), 0) => ComponentHealth::UP,
+        (Ok(Ok(_)), failing) => ComponentHealth::new(
+            HealthStatus::Degraded,
+            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`"),
+        ),
+        (Ok(Err(error)), _) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+        (Err(_), _) => ComponentHealth::new(
+            HealthStatus::Down,
+            format!("the database did not respond within {timeout:?} (`management.health_timeout`)"),
+        ),
+    }
+}
+
+#[cfg(feature = "metrics")]
+fn sample_outbox(data_source: &str, status: crate::outbox::OutboxStatus) {
+    for (name, description, value) in [
+        (
+            "corriere_outbox_lag_seconds",
+            "Age of the oldest unpublished outbox row.",
+            status.lag.as_secs_f64(),
+        ),
+        ("corriere_outbox_pending_messages", "Unpublished outbox rows.", status.pending as f64),
+        ("corriere_outbox_failing_messages", "Outbox rows whose last send failed.", status.failing as f64),
+    ] {
+        metrics::describe_gauge!(name, description);
+        metrics::gauge!(name, "data_source" => data_source.to_owned()).set(value);
+    }
+}

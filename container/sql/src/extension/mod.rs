@@ -1,0 +1,54 @@
+//! Joins the SQL features to an application.
+
+mod data_source;
+mod defaults;
+pub mod harness;
+mod health;
+mod listeners;
+mod publishers;
+
+use async_trait::async_trait;
+use corriere_config::ConfigErrors;
+use corriere_container::application::Error;
+use corriere_container::extension::{
+    DataSourceBean, DataSourcePlan, Draft, Extension, ListenerPlans, Phase, Planning, RunningExtension,
+    Startup,
+};
+
+use self::publishers::Publishers;
+
+struct Sql;
+
+inventory::submit!(&Sql as &dyn Extension);
+
+#[async_trait]
+impl Extension for Sql {
+    fn phase(&self) -> Phase {
+        Phase::Application
+    }
+
+    fn planning(&self) -> Option<&dyn Planning> {
+        Some(self)
+    }
+
+    async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
+        if startup.configuration.data_sources.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(Publishers::default())))
+    }
+}
+
+impl Planning for Sql {
+    fn add_defaults(&self, draft: &mut Draft<'_>) {
+        defaults::add(draft);
+    }
+
+    fn define_data_source(&self, source: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean {
+        data_source::define(source, problems)
+    }
+
+    fn plan_listeners(&self, plan: &mut ListenerPlans<'_>) {
+        listeners::plan(plan);
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides when the outbox relays and the timeouts of sagas may publish.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_container::application::Application;
+use corriere_container::beans::Bean;
+use corriere_container::extension::RunningExtension;
+use corriere_container::listener_container::{ListenerContainer, ListenerRegistry};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::health::DataSources;
+use crate::outbox::Outbox;
+use crate::saga::{SagaStore, watch_inputs};
+
+/// The time after which a relay reports the subscription that it is waiting for.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
+
+/// The background tasks. Dropping this value aborts them.
+#[derive(Debug, Default)]
+pub(super) struct Publishers {
+    tasks: Mutex<Vec<AbortOnDropHandle<()>>>,
+    stores: Mutex<Vec<Bean<SagaStore>>>,
+}
+
+impl Publishers {
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.lock().push(AbortOnDropHandle::new(tokio::spawn(task)));
+    }
+}
+
+#[async_trait]
+impl RunningExtension for Publishers {
+    fn application_started(&self, application: &Application) {
+        let (beans, registry) = (application.beans(), application.listener_registry());
+        for outbox in beans.all::<Outbox>() {
+            self.spawn(open_when_subscribed(outbox, registry.clone()));
+        }
+        for store in beans.all::<SagaStore>() {
+            self.stores.lock().push(store.clone());
+            self.spawn(watch_inputs(store, registry.clone()));
+        }
+        application.health().add_indicator(Arc::new(DataSources::of(beans)));
+    }
+
+    /// Fires no more timeouts, and keeps a waiting outbox closed.
+    fn application_stopping(&self) {
+        self.tasks.lock().iter().for_each(AbortOnDropHandle::abort);
+        for store in self.stores.lock().drain(..) {
+            store.stop();
+        }
+    }
+
+    /// Waits until the tasks have released the database.
+    async fn stop(self: Box<Self>) {
+        join_all(self.tasks.into_inner()).await;
+    }
+}
+
+/// A row that is published before a new subscription exists would reach nobody. A refusal can last forever, so it holds
+/// back only the rows for that subscription.
+async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) {
+    let mut refused = Vec::new();
+    for container in registry.all() {
+        let (listener, settings) = (container.listener().id, container.settings());
+        if !settings.is_subscriber() || !outbox.connection_factory().is_same(&settings.factory) {
+            continue;
+        }
+        if tokio::time::timeout(WARNING_DELAY, is_refused(&container)).await.is_err() {
+            tracing::warn!(
+                listener,
+                "the outbox publishes nothing until the broker has answered this listener"
+            );
+        }
+        if is_refused(&container).await {
+            tracing::error!(
+                listener,
+                destination = %settings.destination,
+                error = container.status().connection_error,
+                "subscription refused; the outbox keeps its rows until this listener has subscribed or is stopped"
+            );
+            outbox.hold_rows_for(listener, &settings.destination);
+            refused.push(container);
+        }
+    }
+    outbox.open();
+    join_all(refused.iter().map(|container| release_when_subscribed(&outbox, container))).await;
+}
+
+/// Waits for the broker's answer to the subscription of `container`. Returns `false` if it is paused or stopped first.
+async fn is_refused(container: &ListenerContainer) -> bool {
+    tokio::select! {
+        biased;
+        () = container.ready() => false,
+        () = container.wait_for_refusal() => true,
+    }
+}
+
+async fn release_when_subscribed(outbox: &Outbox, container: &ListenerContainer) {
+    container.ready().await;
+    outbox.release_rows_for(container.listener().id);
+}

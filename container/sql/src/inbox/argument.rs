@@ -1,0 +1,47 @@
+//! Extracts the [`Inbox`] argument of a handler.
+
+use corriere_container::beans::{BeanArgument, BeanRequest};
+use corriere_container::listener::{FromDelivery, Invocation, ListenerDef, ListenerError};
+use corriere_core::Delivery;
+use sqlx::Pool;
+
+use super::unit_of_work::{UnitOfWork, WAIT_FOR_DATABASE};
+use super::{Inbox, InboxError};
+use crate::outbox::{Driver, Outbox};
+
+impl<DB: Driver> FromDelivery for Inbox<DB> {
+    const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
+
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        let (pool, outbox) = (invocation.bean::<Pool<DB>>()?, invocation.bean::<Outbox>()?);
+        if let Some(work) = UnitOfWork::of(invocation) {
+            // A saga's method shares the transaction of its step.
+            let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
+            return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
+        }
+        UnitOfWork::check(invocation, &outbox)?;
+        let messages = invocation.deliveries().iter().map(Delivery::message).collect();
+        let (inbox, transaction) =
+            Self::begin(&pool, invocation.listener(), messages).await.map_err(begin_error)?;
+        UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);
+        Ok(inbox)
+    }
+}
+
+/// Chooses the disposition for a transaction that could not begin.
+pub(crate) fn begin_error(error: InboxError) -> ListenerError {
+    match error {
+        InboxError::MissingKey => ListenerError::dead_letter(error),
+        InboxError::Duplicate => ListenerError::new(WAIT_FOR_DATABASE, error).into_duplicate(),
+        _ => ListenerError::new(WAIT_FOR_DATABASE, error).into_outage(),
+    }
+}
+
+/// Returns the arguments that each need a database transaction, which are identified by their dependency on an
+/// `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares its transaction.
+pub(crate) fn transaction_arguments(listener: &ListenerDef) -> impl Iterator<Item = &'static BeanArgument> {
+    listener.beans.iter().filter(|argument| {
+        let is_shared = listener.saga.is_some() && argument.requests == <Inbox as FromDelivery>::BEANS;
+        argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()) && !is_shared
+    })
+}

@@ -1,0 +1,152 @@
+//! The database transaction of a running handler, which takes part in the commit of its delivery.
+
+use std::any::Any;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_container::beans::Bean;
+use corriere_container::listener::{Disposition, Invocation, ListenerError, Participant};
+use corriere_core::client::SendCapture;
+use corriere_database::Dialect;
+use corriere_templates::requests;
+use parking_lot::Mutex;
+
+use super::deadlock::{Writer, is_awaited_by_writer};
+use super::{Inbox, InboxTransaction};
+use crate::outbox::{Driver, Outbox};
+
+/// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
+/// not count towards the redelivery limit, so an outage cannot dead-letter messages.
+pub(super) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
+
+/// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
+/// back the transaction and discards the messages.
+#[derive(Debug)]
+pub(crate) struct UnitOfWork {
+    /// A saga's handle to the transaction, until its method takes it as an argument. The mutex is never locked. It exists
+    /// only to make this type `Sync`.
+    inbox: Mutex<Option<Inbox>>,
+    /// `None` while a saga's method runs, because its `SagaCall` still changes the transaction.
+    transaction: Option<Box<dyn InboxTransaction>>,
+    sends: SendCapture,
+    outbox: Bean<Outbox>,
+    /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
+    /// handler has released a message, so the transaction must not commit.
+    redelivery_requests: u64,
+    _writer: Option<Writer>,
+}
+
+/// The participant. It is empty after a commit or a rollback.
+#[derive(Debug)]
+struct Slot(Option<UnitOfWork>);
+
+impl UnitOfWork {
+    /// Checks that the handler can begin a transaction in the database of `outbox`.
+    pub(crate) fn check(invocation: &Invocation, outbox: &Outbox) -> Result<(), ListenerError> {
+        if !outbox.connection_factory().is_same(invocation.session().connection().factory()) {
+            let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
+            return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
+        }
+        if outbox.dialect() != Dialect::Sqlite
+            || !requests::is_request(invocation.message())
+            || !is_awaited_by_writer(invocation.message(), outbox)
+        {
+            return Ok(());
+        }
+        Err(ListenerError::reject(format!(
+            "listener `{}` needs the write lock of the SQLite database, which a caller's `Inbox` transaction holds \
+             while it waits for the reply; send a message instead of a request, or use PostgreSQL or MariaDB",
+            invocation.listener()
+        )))
+    }
+
+    /// Starts to collect the handler's sends for `outbox`. Call this once the transaction has begun.
+    pub(crate) fn new(invocation: &Invocation, outbox: Bean<Outbox>) -> Self {
+        let session = invocation.session();
+        Self {
+            _writer: (outbox.dialect() == Dialect::Sqlite).then(|| Writer::register(session, &outbox)),
+            inbox: Mutex::default(),
+            transaction: None,
+            sends: session.capture_sends(),
+            outbox,
+            redelivery_requests: session.redelivery_requests(),
+        }
+    }
+
+    pub(crate) fn with_transaction(self, transaction: Box<dyn InboxTransaction>) -> Self {
+        Self { transaction: Some(transaction), ..self }
+    }
+
+    /// Keeps `inbox` for an argument that is extracted later.
+    pub(crate) fn with_inbox(self, inbox: Inbox) -> Self {
+        Self { inbox: Mutex::new(Some(inbox)), ..self }
+    }
+
+    pub(crate) fn join(self, invocation: &mut Invocation) {
+        invocation.join(Slot(Some(self)));
+    }
+
+    /// Returns the open unit of work of `invocation`.
+    pub(crate) fn of(invocation: &mut Invocation) -> Option<&mut Self> {
+        invocation.participant::<Slot>()?.0.as_mut()
+    }
+
+    /// Rolls back the open unit of work of `invocation`.
+    pub(crate) fn discard(invocation: &mut Invocation) {
+        if let Some(slot) = invocation.participant::<Slot>() {
+            slot.roll_back();
+        }
+    }
+
+    /// Takes the kept handle, if it has the driver `DB` and belongs to the database of `outbox`.
+    pub(super) fn take_inbox<DB: Driver>(&mut self, outbox: &Outbox) -> Option<Inbox<DB>> {
+        if !std::ptr::eq(&*self.outbox, outbox) {
+            return None;
+        }
+        (self.inbox.get_mut() as &mut dyn Any).downcast_mut::<Option<Inbox<DB>>>()?.take()
+    }
+
+    /// Drops the kept handle. Returns `false` if an argument has taken it.
+    pub(crate) fn drop_inbox(&mut self) -> bool {
+        self.inbox.get_mut().take().is_some()
+    }
+
+    /// Sets the transaction that is committed if the handler succeeds.
+    pub(crate) fn set_transaction(&mut self, transaction: Box<dyn InboxTransaction>) {
+        self.transaction = Some(transaction);
+    }
+
+    pub(crate) fn has_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+}
+
+#[async_trait]
+impl Participant for Slot {
+    fn roll_back(&mut self) {
+        self.0 = None;
+    }
+
+    async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
+        let Some(UnitOfWork { inbox, transaction, sends, outbox, redelivery_requests, .. }) = self.0.take()
+        else {
+            return Ok(());
+        };
+        drop(inbox);
+        // Middleware may have cancelled a saga's method and still returned `Ok`.
+        let Some(transaction) = transaction else { return Ok(()) };
+        // A handler can release a message and still return `Ok`. The rest of its batch must not be acknowledged.
+        if invocation.session().redelivery_requests() != redelivery_requests {
+            return Err(ListenerError::redeliver(
+                "the handler released a message, so its inbox transaction was rolled back",
+            ));
+        }
+        let sends = sends.finish();
+        let has_sends = !sends.is_empty();
+        transaction.commit(sends).await?;
+        if has_sends {
+            outbox.wake();
+        }
+        Ok(())
+    }
+}

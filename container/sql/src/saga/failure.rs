@@ -1,0 +1,150 @@
+//! Stores a failed message with its instance, so that it holds back only that instance's later messages.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_container::listener::{Custody, Disposition, FailedDelivery, Invocation, Participant};
+use corriere_core::Destination;
+use corriere_core::attempts::Attempts;
+use corriere_core::provider::CauseKind;
+
+use super::call::count;
+use super::context::{SagaContext, SagaListener, SagaTarget};
+use super::store::{Envelope, EventKind, Instance, Place, SagaStore};
+use crate::inbox::{InboxError, InboxTransaction};
+
+/// A task that the method has spawned may still hold the step's transaction, and with it the lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[async_trait]
+impl Participant for SagaContext {
+    async fn take_over(&mut self, invocation: &Invocation, failure: FailedDelivery<'_>) -> Custody {
+        let step = FailedStep { listener: &self.listener, target: self.target.take(), invocation, failure };
+        let custody = step.record().await;
+        if custody != Custody::Broker || !step.is_postponed() {
+            return custody;
+        }
+        // Messages wait in the broker while the database is down, as they do in any other outage.
+        if let Some(store) = self.listener.store(invocation.beans()) {
+            store.catch_up(invocation.listener()).fall_behind(self.listener.clock.steady());
+        }
+        // The instance does not know about the message, so only the broker can keep the later ones behind it.
+        Custody::BackPressure
+    }
+}
+
+/// The failure of a saga's listener, after its step has been rolled back.
+pub(super) struct FailedStep<'a> {
+    pub(super) listener: &'a SagaListener,
+    /// The instance that the step had locked.
+    pub(super) target: Option<SagaTarget>,
+    pub(super) invocation: &'a Invocation,
+    pub(super) failure: FailedDelivery<'a>,
+}
+
+impl FailedStep<'_> {
+    /// Records the failure in the instance. If that is impossible, the broker keeps the message.
+    pub(super) async fn record(&self) -> Custody {
+        let (saga, store) = (self.listener.saga, self.listener.store(self.invocation.beans()));
+        let (Some(store), Some(target)) = (store, self.target()) else { return Custody::Broker };
+        let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
+            Ok(Ok(custody)) => return custody,
+            // A duplicate has succeeded since the rollback, or only the answer to the commit was lost.
+            Ok(Err(InboxError::Duplicate)) => return Custody::Stored,
+            Ok(Err(error)) => error.to_string(),
+            Err(elapsed) => elapsed.to_string(),
+        };
+        tracing::warn!(saga, key = target.key, error, "cannot record a failure in the saga's instance");
+        Custody::Broker
+    }
+
+    /// Returns whether the message must wait through no fault of its own.
+    fn is_postponed(&self) -> bool {
+        match self.failure.disposition {
+            Disposition::Postpone { .. } => true,
+            Disposition::Redeliver { .. } => self.failure.kind == CauseKind::Resource,
+            _ => false,
+        }
+    }
+
+    fn target(&self) -> Option<SagaTarget> {
+        if let Some(target) = &self.target {
+            return Some(target.clone());
+        }
+        // Either the database is down, or middleware holds back every instance.
+        if self.is_postponed() {
+            return None;
+        }
+        // The instance waits for its own message, also if middleware or the converter has refused it.
+        let Envelope { key, method, .. } = Envelope::of(self.invocation.message())?;
+        let (key, route, method) = (key.to_owned(), method.to_owned(), method.to_owned());
+        Some(SagaTarget { key, route, method, can_be_first: false, is_rejected: false })
+    }
+
+    async fn commit(
+        &self,
+        store: &SagaStore,
+        saga: &'static str,
+        target: &SagaTarget,
+    ) -> Result<Custody, InboxError> {
+        let message = self.invocation.message();
+        let (mut step, inbox) = store.begin(saga, &target.route, &target.key, message).await?;
+        drop(inbox);
+        let instance = &mut step.instance;
+        if instance.place_of(message) == Place::Premature {
+            return Ok(Custody::Stored);
+        }
+        let custody = match self.listener.return_queue(message) {
+            Some(queue) => self.apply(instance, target, &queue)?,
+            None => Custody::Broker,
+        };
+        let kind = if target.is_rejected { EventKind::Rejected } else { EventKind::Failed };
+        instance.log(&target.method, kind, self.failure.text);
+        step.can_return = custody != Custody::Stored || instance.queued(message).is_some();
+        Box::new(step).commit(Vec::new()).await?;
+        count(saga, kind);
+        Ok(custody)
+    }
+
+    fn apply(
+        &self,
+        instance: &mut Instance,
+        target: &SagaTarget,
+        queue: &Destination,
+    ) -> sqlx::Result<Custody> {
+        let message = self.invocation.message();
+        let (kind, delay) = match self.failure.disposition {
+            // The method has released the message itself.
+            _ if self.invocation.delivery().is_settled() => return self.give_up(instance, target, queue),
+            Disposition::Postpone { delay } => (CauseKind::Postponed, Some(delay)),
+            Disposition::Redeliver { delay } => (self.failure.kind, delay),
+            _ => return self.give_up(instance, target, queue),
+        };
+        let mut attempts = Attempts::new(instance.queued(message).map_or(0, |queued| queued.failures));
+        let outcome = attempts.record_failure(kind, delay, &self.listener.policy, instance.now().0);
+        let Some(delay) = outcome.delay() else {
+            self.give_up(instance, target, queue)?;
+            return Ok(Custody::Exhausted);
+        };
+        let due_at = instance.now().saturating_add(delay);
+        let queued = instance.enqueue(&target.route, message, queue, Some(due_at))?;
+        queued.failures = attempts.failures();
+        queued.can_be_first |= target.can_be_first;
+        Ok(Custody::Stored)
+    }
+
+    /// Lets the later messages continue. Keeps a copy for an operator's retry if a method should have taken the message.
+    fn give_up(
+        &self,
+        instance: &mut Instance,
+        target: &SagaTarget,
+        queue: &Destination,
+    ) -> sqlx::Result<Custody> {
+        if target.is_rejected || self.failure.disposition == Disposition::Discard {
+            instance.consume(&target.route, self.invocation.message());
+        } else {
+            instance.hold_failed(&target.route, self.invocation.message(), queue)?;
+        }
+        Ok(Custody::Broker)
+    }
+}

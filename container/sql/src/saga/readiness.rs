@@ -1,0 +1,66 @@
+//! Decides when the timeouts of a saga may fire. They must not overtake messages that have waited out an outage.
+
+use corriere_container::beans::Bean;
+use corriere_container::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
+use corriere_core::Timestamp;
+
+use super::catch_up::SAMPLE_INTERVAL;
+use super::input::SagaInput;
+use super::store::SagaStore;
+
+/// Keeps the selection of `store` up to date, until the future is dropped.
+pub(crate) async fn watch_inputs(store: Bean<SagaStore>, registry: ListenerRegistry) {
+    loop {
+        sample_inputs(&store, &registry.all());
+        update_ready_sagas(&store, &registry);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
+    store.retain_inputs(|id| containers.iter().any(|container| container.listener().id == id));
+    for input in containers.iter().filter(|container| can_be_overtaken(container)) {
+        let (status, catch_up) = (input.status(), store.catch_up(input.listener().id));
+        let is_connected = status.subscribed > 0 && status.connection_error.is_none();
+        if status.state == ContainerState::Running && status.suspended.is_none() && is_connected {
+            catch_up.sample(status.busy == 0 && input.is_receiving());
+        } else if status.busy == 0 {
+            // A busy worker may only have closed its consumer to hand its prefetch to the others.
+            catch_up.fall_behind(input.settings().clock.steady());
+        }
+    }
+}
+
+/// Lets the due timeouts fire at once. The listeners must be idle, which [`watch_inputs`] would conclude only after waiting.
+pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
+    for input in registry.all().iter().filter(|container| can_be_overtaken(container)) {
+        let catch_up = store.catch_up(input.listener().id);
+        if input.is_receiving() {
+            catch_up.reach(Timestamp(u64::MAX));
+        } else {
+            catch_up.fall_behind(input.settings().clock.steady());
+        }
+    }
+    update_ready_sagas(store, registry);
+}
+
+/// Lets each saga fire its timeouts, unless one of its inputs may still hold messages from an outage.
+fn update_ready_sagas(store: &SagaStore, registry: &ListenerRegistry) {
+    store.set_ready(|| {
+        let containers = registry.all();
+        let mut ready: Vec<_> = containers.iter().filter_map(|container| container.listener().saga).collect();
+        ready.sort_unstable();
+        ready.dedup();
+        for input in containers.iter().filter(|container| can_be_overtaken(container)) {
+            if !store.catch_up(input.listener().id).is_done() {
+                ready.retain(|saga| input.listener().saga != Some(saga));
+            }
+        }
+        ready
+    });
+}
+
+/// Returns whether `container` is an input of a saga whose timeouts travel through other queues.
+fn can_be_overtaken(container: &ListenerContainer) -> bool {
+    matches!(SagaInput::of(container.listener()), Some(SagaInput::Queue | SagaInput::Topic { .. }))
+}

@@ -1,0 +1,130 @@
+//! The part of an extension that shapes the plan, before anything starts.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use corriere_core::{Clock, ConnectionFactory};
+
+use super::factories::NamedFactory;
+use super::listeners::PlannedListener;
+use super::notice::ConfigNotice;
+use crate::beans::{BeanConstructor, BeanRequest};
+use crate::config::{ConfigError, ConfigErrors, Configuration, DataSourceConfig, Document, Location};
+use crate::listener::ListenerDef;
+
+/// What an [`Extension`](crate::extension::Extension) adds to an application's plan. The methods are called in this order,
+/// also under the test kit and for a configuration check.
+pub trait Planning: Sync {
+    /// Adds the settings that follow from the others, before the configuration is read.
+    fn add_defaults(&self, draft: &mut Draft<'_>);
+
+    /// Defines the bean of a `[data_sources.NAME]` table.
+    fn define_data_source(&self, source: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> DataSourceBean;
+
+    /// Checks and completes the settings of the listeners, also of those that are registered later.
+    fn plan_listeners(&self, plan: &mut ListenerPlans<'_>);
+}
+
+/// The values that the program gives to its extensions, by type.
+#[derive(Debug, Default)]
+pub struct Arguments(pub(crate) Vec<Arc<dyn Any + Send + Sync>>);
+
+impl Arguments {
+    /// Returns the first value of type `T`.
+    #[must_use]
+    pub fn get<T: Any>(&self) -> Option<&T> {
+        self.all().next()
+    }
+
+    /// Returns the values of type `T`.
+    pub fn all<T: Any>(&self) -> impl Iterator<Item = &T> {
+        self.0.iter().filter_map(|argument| argument.downcast_ref())
+    }
+}
+
+/// The settings of an application before they are validated.
+#[derive(Debug)]
+pub struct Draft<'a> {
+    /// The configuration, with the settings of the listeners.
+    pub document: Document,
+    /// The connection factories that are registered in code.
+    pub factories: Vec<(String, ConnectionFactory)>,
+    /// The listeners that will start.
+    pub listeners: &'a [ListenerDef],
+    /// The ids with which to read `document`.
+    pub listener_ids: &'a [&'static str],
+    /// Whether the test kit supplies the broker.
+    pub is_test: bool,
+    /// What the log and the configuration check will say about the defaults.
+    pub notices: Vec<ConfigNotice>,
+    /// The errors, which fail the startup.
+    pub problems: ConfigErrors,
+}
+
+/// A `[data_sources.NAME]` table in its application.
+#[derive(Debug)]
+pub struct DataSourcePlan<'a> {
+    /// The name of the table and of its bean.
+    pub name: &'a str,
+    /// The table's keys.
+    pub table: &'a DataSourceConfig,
+    /// The factory that the outbox publishes through, or `None` after an error that has been reported.
+    pub factory: Option<ConnectionFactory>,
+    /// The whole configuration.
+    pub configuration: &'a Configuration,
+    /// The listeners that will start.
+    pub listeners: &'a [ListenerDef],
+    /// The application's clock.
+    pub clock: &'a Clock,
+    /// The values that the program has supplied.
+    pub arguments: &'a Arguments,
+    /// Whether the test kit supplies the broker.
+    pub is_test: bool,
+}
+
+/// The bean of a data source.
+pub struct DataSourceBean {
+    /// The types that it can be injected as. After an error, these are all that it might have had.
+    pub types: Vec<BeanRequest>,
+    /// The constructor, or `None` after an error that has been reported.
+    pub constructor: Option<BeanConstructor>,
+}
+
+impl fmt::Debug for DataSourceBean {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DataSourceBean").field("types", &self.types).finish_non_exhaustive()
+    }
+}
+
+/// The listeners whose settings the container has resolved.
+#[derive(Debug)]
+pub struct ListenerPlans<'a> {
+    /// The listeners, which an extension may change.
+    pub listeners: &'a mut [PlannedListener],
+    /// The whole configuration.
+    pub configuration: &'a Configuration,
+    /// The application's connection factories.
+    pub factories: &'a [NamedFactory],
+    /// What the log and the configuration check will say about the listeners.
+    pub notices: &'a mut Vec<ConfigNotice>,
+    /// The errors, which fail the startup.
+    pub problems: &'a mut ConfigErrors,
+    /// The listeners with a conflict. Their arguments are not checked, which would only add less helpful errors.
+    pub(super) conflicting: Vec<&'static str>,
+}
+
+impl ListenerPlans<'_> {
+    /// Reports that the listener at `index` combines features that exclude each other.
+    pub fn reject(&mut self, index: usize, found: &str, expected: &str) {
+        let listener = &self.listeners[index].listener;
+        self.conflicting.push(listener.id);
+        self.problems.push(conflict(listener, found, expected));
+    }
+}
+
+/// Returns the error for a listener that combines features that exclude each other.
+pub(super) fn conflict(listener: &ListenerDef, found: &str, expected: &str) -> ConfigError {
+    let location = Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
+    ConfigError::Value { location, found: found.to_owned(), expected: expected.to_owned() }
+}

@@ -1,0 +1,122 @@
+//! The interface through which a database transaction or a saga takes part in the outcome of a delivery.
+
+use std::any::Any;
+use std::fmt::Debug;
+
+use async_trait::async_trait;
+use corriere_core::provider::CauseKind;
+
+use super::Invocation;
+use crate::listener::{Disposition, ListenerError};
+
+/// Work outside the broker that shares the outcome of one handler call.
+///
+/// An argument or a layer adds it with [`Invocation::join`]. The message then settles alone:
+///
+/// ```text
+/// handler and middleware ── Ok ──→ reply ──→ commit ── Ok ──→ acknowledge
+///        │ Err                                 │ Err
+///        └──→ roll_back ──→ error handler ←────┘
+///                                 └──→ take_over ──→ release, as the custody says
+/// ```
+///
+/// The participant commits before the broker does, so a crash between the two redelivers a message whose work is done.
+/// The participant must recognize it. Dropping a participant must roll it back, because a handler can be aborted.
+#[async_trait]
+pub trait Participant: Any + Debug + Send + Sync {
+    /// Discards the uncommitted work, if there is any. This happens as soon as the handler fails, so that middleware
+    /// cannot turn its failure into a commit, and before middleware calls the handler again.
+    fn roll_back(&mut self) {}
+
+    /// Makes the work durable. The earlier messages of the worker have an outcome by now.
+    ///
+    /// # Errors
+    /// An error is treated like one of the handler.
+    async fn commit(&mut self, _invocation: &Invocation) -> Result<(), ListenerError> {
+        Ok(())
+    }
+
+    /// Offers a failed message to the participant, which may store it for another attempt. This method is not called for
+    /// a batch, nor for a handler that a shutdown has interrupted.
+    async fn take_over(&mut self, _invocation: &Invocation, _failure: FailedDelivery<'_>) -> Custody {
+        Custody::Broker
+    }
+}
+
+/// A failure, after the error handler has seen it.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedDelivery<'a> {
+    /// Whose failure it is.
+    pub kind: CauseKind,
+    /// What the broker would do with the message.
+    pub disposition: Disposition,
+    /// The error with its causes.
+    pub text: &'a str,
+}
+
+/// Who is responsible for a failed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Custody {
+    /// The broker applies the error's disposition.
+    Broker,
+    /// The broker keeps the message in its place, and counts no attempt.
+    BackPressure,
+    /// The broker dead-letters the message, which has no attempts left.
+    Exhausted,
+    /// The participant has the message, so the broker must forget it.
+    Stored,
+}
+
+impl Invocation {
+    /// Adds a participant to this call, in place of any other of its type.
+    #[doc(hidden)]
+    pub fn join<P: Participant>(&mut self, participant: P) {
+        self.participants.retain(|other| !(&**other as &dyn Any).is::<P>());
+        self.participants.push(Box::new(participant));
+    }
+
+    /// Returns the participant of type `P`, if one has joined.
+    #[doc(hidden)]
+    pub fn participant<P: Participant>(&mut self) -> Option<&mut P> {
+        self.participants
+            .iter_mut()
+            .find_map(|participant| (&mut **participant as &mut dyn Any).downcast_mut())
+    }
+
+    pub(crate) fn has_participant(&self) -> bool {
+        !self.participants.is_empty()
+    }
+
+    pub(crate) fn roll_back_participants(&mut self) {
+        for participant in &mut self.participants {
+            participant.roll_back();
+        }
+    }
+
+    /// Commits the participants if `result` is `Ok`, and rolls them back otherwise.
+    pub(crate) async fn commit_participant(
+        &mut self,
+        mut result: Result<(), ListenerError>,
+    ) -> Result<(), ListenerError> {
+        let mut participants = std::mem::take(&mut self.participants);
+        for participant in &mut participants {
+            match result {
+                Ok(()) => result = participant.commit(self).await,
+                Err(_) => participant.roll_back(),
+            }
+        }
+        self.participants = participants;
+        result
+    }
+
+    /// Offers the failed message to each participant, until one decides its fate.
+    pub(crate) async fn offer_failure(&mut self, failure: FailedDelivery<'_>) -> Custody {
+        for mut participant in std::mem::take(&mut self.participants) {
+            let custody = participant.take_over(self, failure).await;
+            if custody != Custody::Broker {
+                return custody;
+            }
+        }
+        Custody::Broker
+    }
+}
