@@ -139,12 +139,29 @@ impl Document {
         path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
     }
 
+    /// Returns the environment variable `name`, if the document reads the environment.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.environment.get(name).map(String::as_str)
+    }
+
     /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
     #[doc(hidden)]
     pub fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
         let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
         let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
         tables.keys().map(|name| key_path::format(&[table, name, key])).collect()
+    }
+
+    /// Returns the path and the text of `key` in each table named `[table.NAME]` that has it.
+    #[doc(hidden)]
+    pub fn text_in_each(&self, table: &str, key: &str) -> Vec<(String, String)> {
+        let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
+        let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
+        let text = |entry: Value| entry.into_table().ok()?.swap_remove(key)?.into_string().ok();
+        let with_path = |(name, entry): (String, Value)| Some((key_path::format(&[table, &name, key]), text(entry)?));
+        tables.into_iter().filter_map(with_path).collect()
     }
 
     /// Returns a copy of the document that also contains the settings of the given listener definitions.

@@ -122,7 +122,8 @@ impl DataSource {
     }
 
     /// Returns the path in a SQLite URL, decoded as the driver decodes it.
-    fn sqlite_file(&self) -> PathBuf {
+    #[doc(hidden)]
+    pub fn sqlite_file(&self) -> PathBuf {
         let encoded = sqlite_path(self.options.database_url.as_str());
         percent_decode_str(encoded).decode_utf8_lossy().into_owned().into()
     }

@@ -6,9 +6,10 @@ use corriere_core::provider::Password;
 
 use crate::reader::TableReader;
 use crate::table::Table;
-use crate::{Location, Setting};
+use crate::{ExplicitKeys, Location, Setting};
 
-/// A database connection pool with a transactional outbox and inbox, registered as a bean under this name.
+/// A database connection pool with a transactional outbox and inbox, registered as a bean under this name. Without
+/// this table and without `[broker]`, the environment variable `DATABASE_URL` defines a data source named `database`.
 #[derive(Clone, Debug, Table)]
 #[table(name = "data_sources", shape = Named)]
 #[non_exhaustive]
@@ -16,6 +17,9 @@ pub struct DataSourceConfig {
     /// Where the table is defined.
     #[key(computed = TableReader::table_location)]
     pub location: Location,
+    /// The keys that the table sets.
+    #[key(computed = ExplicitKeys::of)]
+    pub explicit: ExplicitKeys,
     /// The database URL: `postgres://…`, `mysql://…`, `mariadb://…` or `sqlite:FILE`. Requires the Cargo feature
     /// `postgres`, `mysql` or `sqlite`.
     #[key(expects = "a database URL such as \"postgres://user:password@host/shop\"")]
@@ -31,7 +35,21 @@ pub struct DataSourceConfig {
     /// The connection factory through which the outbox is published. Optional if there is only one.
     #[key(refers_to = "a connection factory")]
     pub connection_factory: Option<Setting<String>>,
-    /// How often an idle relay checks for committed rows.
+    /// The PostgreSQL schema for the queues, if they are in this database because there is neither `[broker]` nor a
+    /// connection factory. The outbox, the inbox and the sagas are in the first schema of the `search_path`.
+    #[key(expects = "the name of a schema")]
+    pub queue_schema: Option<Setting<String>>,
+    /// The name under which the database records the broker that its outbox feeds. Applications that share the database
+    /// must have the same broker. If unset, it is derived from the broker's address, so set it only if they reach one
+    /// broker under different addresses.
+    #[key(expects = "a name such as \"production\"")]
+    pub broker_id: Option<Setting<String>>,
+    /// The recorded broker from which the application is moving away. Without this key, a change of broker fails startup,
+    /// and the error shows the value to set.
+    #[key(expects = "the broker that the database has recorded")]
+    pub previous_broker: Option<Setting<String>>,
+    /// How often an idle relay checks for committed rows, and a saga for due timeouts. If the queues are in this
+    /// database, sends do not pass through the relay, and the default is 3 s.
     #[key(default = "100ms", positive)]
     pub outbox_poll_interval: Duration,
     /// How long other instances wait before they take over the batch of a relay that crashed. The relay uses a
