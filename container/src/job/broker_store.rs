@@ -114,7 +114,7 @@ impl JobStore for BrokerStore {
         Ok(self.state.lock().holder.get_or_insert_with(|| holder.to_owned()).as_str() == holder)
     }
 
-    fn renewal_interval(&self) -> Duration {
+    fn lease_duration(&self) -> Duration {
         Duration::MAX
     }
 

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use async_trait::async_trait;
 use corriere_core::{ConnectionId, DiscardReason, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::occurrence::time_of;
-use super::store::in_time;
+use super::store::{JobStore, in_time};
 use super::{Job, POLL_INTERVAL};
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
@@ -25,7 +26,7 @@ impl Middleware for Job {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         match self.run(invocation, next).await {
             Ok(outcome) => outcome,
-            // The handler has not been called, so this is no attempt.
+            // The handler has not failed, so this is no attempt.
             Err(error) => Outcome::Failed(ListenerError::new(
                 Disposition::Postpone { delay: Duration::from_secs(1) },
                 error,
@@ -53,7 +54,9 @@ impl Job {
             }
             completed = progress.claimed;
         }
-        let outcome = next.run(invocation).await;
+        let Some(outcome) = run.lease_ended.run_until_cancelled(next.run(invocation)).await else {
+            bail!("the run of job `{}` was cancelled, because its lease (`outbox_lease`) has ended", self.id);
+        };
         if invocation.was_duplicate {
             // The inbox has skipped a duplicate, which does nothing for the later occurrences.
             completed = occurrence;
@@ -78,33 +81,71 @@ impl Job {
     async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<Run> {
         let (job, store, holder) = (self.id, Arc::clone(&self.store), ConnectionId::unique().to_string());
         let (is_exclusive, start) = (!self.settings.allow_overlap, Instant::now());
+        let mut requested_at = start;
         while is_exclusive && !in_time(store.lease(&holder)).await? {
             ensure!(start.elapsed() < MAX_LEASE_WAIT, "job `{job}` is waiting for its previous run to end");
             sleep(POLL_INTERVAL).await;
             shutdown.check()?;
+            requested_at = Instant::now();
         }
+        let lease_ended = CancellationToken::new();
+        let mut lease = Lease { job, store, holder, requested_at, ended: lease_ended.clone() };
         let (result, mut ended) = oneshot::channel();
         let task = tokio::spawn(async move {
             let (completed, failed) = loop {
-                match timeout(store.renewal_interval(), &mut ended).await {
+                let pause = if is_exclusive { lease.time_to_renewal() } else { Duration::MAX };
+                match timeout(pause, &mut ended).await {
                     Ok(Ok(result)) => break result,
                     Ok(Err(_)) if shutdown.is_requested() => break (NEVER, NEVER),
                     Ok(Err(_)) => break (NEVER, occurrence),
-                    Err(_) if is_exclusive => match in_time(store.lease(&holder)).await {
-                        Ok(true) => {}
-                        Ok(false) => {
-                            tracing::warn!(job, "the run has lost its lease (`outbox_lease`) to another run");
-                        }
-                        Err(error) => tracing::warn!(job, %error, "cannot renew the lease of the run"),
-                    },
-                    Err(_) => {}
+                    Err(_) => lease.renew().await,
                 }
             };
-            if let Err(error) = in_time(store.finish(&holder, completed, failed)).await {
+            if let Err(error) = in_time(lease.store.finish(&lease.holder, completed, failed)).await {
                 tracing::warn!(job, %error, "cannot record the end of the run; its lease will expire");
             }
         });
-        Ok(Run { result, task })
+        Ok(Run { result, task, lease_ended })
+    }
+}
+
+/// The lease of an exclusive run.
+struct Lease {
+    job: &'static str,
+    store: Arc<dyn JobStore>,
+    holder: String,
+    /// When the last successful request was made. The store starts its count later.
+    requested_at: Instant,
+    ended: CancellationToken,
+}
+
+impl Lease {
+    /// Returns how long the run may go on. The last tenth of the lease is for the handler to be cancelled.
+    fn time_left(&self) -> Duration {
+        (self.store.lease_duration() / 10 * 9).saturating_sub(self.requested_at.elapsed())
+    }
+
+    fn time_to_renewal(&self) -> Duration {
+        if self.ended.is_cancelled() {
+            return Duration::MAX;
+        }
+        let due = (self.store.lease_duration() / 3).saturating_sub(self.requested_at.elapsed());
+        due.max(POLL_INTERVAL.min(self.time_left() / 2))
+    }
+
+    /// Tries to renew the lease, and ends it if another run can have it.
+    async fn renew(&mut self) {
+        let (job, requested_at) = (self.job, Instant::now());
+        match timeout(self.time_left(), self.store.lease(&self.holder)).await {
+            Ok(Ok(true)) => self.requested_at = requested_at,
+            Ok(Err(error)) if !self.time_left().is_zero() => {
+                tracing::warn!(job, %error, "cannot renew the lease of the run");
+            }
+            Ok(Ok(false) | Err(_)) | Err(_) => {
+                tracing::warn!(job, "the run has lost its lease (`outbox_lease`), and is cancelled");
+                self.ended.cancel();
+            }
+        }
     }
 }
 
@@ -113,6 +154,8 @@ struct Run {
     /// The latest completed occurrence and the failed one.
     result: oneshot::Sender<(Timestamp, Timestamp)>,
     task: JoinHandle<()>,
+    /// Cancelled when another run may begin.
+    lease_ended: CancellationToken,
 }
 
 impl Run {

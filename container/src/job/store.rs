@@ -47,8 +47,8 @@ pub trait JobStore: Debug + Send + Sync {
     /// Takes or renews the lease. Returns `false` if it has another holder.
     async fn lease(&self, holder: &str) -> Result<bool>;
 
-    /// Returns how often a holder must renew the lease.
-    fn renewal_interval(&self) -> Duration;
+    /// Returns how long the lease lasts without a renewal.
+    fn lease_duration(&self) -> Duration;
 
     /// Raises `completed` and `failed`, though not beyond `claimed`, and releases the lease if `holder` has it.
     async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()>;

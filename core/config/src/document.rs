@@ -160,7 +160,8 @@ impl Document {
         let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
         let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
         let text = |entry: Value| entry.into_table().ok()?.swap_remove(key)?.into_string().ok();
-        let with_path = |(name, entry): (String, Value)| Some((key_path::format(&[table, &name, key]), text(entry)?));
+        let with_path =
+            |(name, entry): (String, Value)| Some((key_path::format(&[table, &name, key]), text(entry)?));
         tables.into_iter().filter_map(with_path).collect()
     }
 

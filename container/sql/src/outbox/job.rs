@@ -89,8 +89,8 @@ impl JobStore for JobRow {
         Ok(update.execute(&self.relay.writers).await?.rows_affected() > 0)
     }
 
-    fn renewal_interval(&self) -> Duration {
-        self.relay.options.lease / 3
+    fn lease_duration(&self) -> Duration {
+        self.relay.options.lease
     }
 
     async fn finish(&self, holder: &str, completed: Timestamp, failed: Timestamp) -> Result<()> {
