@@ -67,7 +67,7 @@ pub mod advisory {
 pub mod message {
     pub use corriere_core::message::{
         BytesBody, BytesReader, BytesWriter, DELIVERY_TIME, DUPLICATE_ID, FromValue, GROUP_FIRST, GROUP_ID,
-        GROUP_SEQUENCE, MapBody, ObjectBody, RETAIN, RETAINED, StreamBody, StreamReader,
+        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader,
     };
 }
 

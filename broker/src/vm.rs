@@ -55,6 +55,7 @@ impl ProviderConnection for VmConnection {
             Capability::MessageGroups,
             Capability::ExclusiveConsumers,
             Capability::DurableAcknowledge,
+            Capability::ReplaceKeys,
             Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::Events,

@@ -1,7 +1,7 @@
 //! Builds dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
 
 use crate::destination::Destination;
-use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, Value};
+use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, REPLACE_KEY, Value};
 use crate::provider::Cause;
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
@@ -57,9 +57,9 @@ pub fn remove_failure(message: &mut Message) {
 }
 
 /// Removes the properties that a broker has acted on when `message` was sent. It would delay a copy of the message again,
-/// or drop it as a duplicate.
+/// drop it as a duplicate, or let it replace another.
 pub fn remove_send_instructions(message: &mut Message) {
-    for name in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON] {
+    for name in [DUPLICATE_ID, REPLACE_KEY, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON] {
         message.properties_mut_unchecked().remove(name);
     }
 }

@@ -57,7 +57,7 @@ discard_reasons! {
     Expired, "expired", INFO, "the time to live elapsed, and no dead-letter queue applies";
     Undeliverable, "undeliverable", WARN, "delivery failed, and no dead-letter queue applies";
     Evicted, "evicted", DEBUG, "a policy's `drop_oldest` or `pending_limit` made room for newer messages";
-    Superseded, "superseded", DEBUG, "a newer message had the same `last_value_key`, or replaced the retained message";
+    Superseded, "superseded", DEBUG, "a newer message had the same `replace_key` or `last_value_key`, or replaced the retained message";
     Duplicate, "duplicate", INFO, "the same message or duplicate id had already arrived";
     RolledBack, "rolled_back", DEBUG, "the sender's transaction was rolled back";
     SendFailed, "send_failed", WARN, "a send failed, and its sender was not waiting for the result";

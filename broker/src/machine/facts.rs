@@ -35,16 +35,19 @@ pub(crate) enum QueueSetting {
     Created,
     /// The queue consumes from a virtual topic. The value holds the selectors of a selector-aware queue.
     Virtual,
+    /// The queue has received a message with a replace key, so it must read its messages' keys after a restart.
+    Keyed,
 }
 
 impl QueueSetting {
-    pub(crate) const ALL: [Self; 3] = [Self::Paused, Self::Created, Self::Virtual];
+    pub(crate) const ALL: [Self; 4] = [Self::Paused, Self::Created, Self::Virtual, Self::Keyed];
 
     fn name(self) -> &'static str {
         match self {
             Self::Paused => "paused",
             Self::Created => "created",
             Self::Virtual => "virtual",
+            Self::Keyed => "keyed",
         }
     }
 }

@@ -57,6 +57,9 @@ pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
 /// Name of the string property that holds an application-assigned id for duplicate detection. The broker
 /// drops a message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
+/// Name of the string property that makes a message replace the one with the same value that still waits in its queue,
+/// whether that one is delayed or not.
+pub const REPLACE_KEY: &str = "corriereReplaceKey";
 /// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`], if a
 /// message is [bridged](Message::is_bridged). The broker ignores the property if an application resends the
 /// message.
@@ -212,6 +215,30 @@ impl Message {
     #[must_use]
     pub fn group_id(&self) -> Option<&str> {
         if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
+    }
+
+    /// Returns the [`REPLACE_KEY`] of a message that is being sent, if it has one.
+    ///
+    /// # Errors
+    /// Fails unless the key is a string of 1 to 512 bytes, and the destination is one queue that is not temporary.
+    #[doc(hidden)]
+    #[inline]
+    pub fn replace_key(&self) -> Result<Option<&str>, MessageError> {
+        const MAX_KEY_BYTES: usize = 512;
+        let Some(value) = self.properties.get(REPLACE_KEY) else { return Ok(None) };
+        if let Some(to) = &self.headers.destination
+            && (to.kind() != crate::DestinationKind::Queue || !to.is_physical())
+        {
+            let reason = format!("only a message for an ordinary queue can replace another, not one for `{to}`");
+            return Err(MessageError::property_value(REPLACE_KEY, reason));
+        }
+        match value.as_str() {
+            Some(key) if (1..=MAX_KEY_BYTES).contains(&key.len()) => Ok(Some(key)),
+            _ => {
+                let reason = format!("expected a string of 1 to {MAX_KEY_BYTES} bytes");
+                Err(MessageError::property_value(REPLACE_KEY, reason))
+            }
+        }
     }
 
     /// Returns `true` if a bridge forwarded the message from another broker.

@@ -52,6 +52,8 @@ pub enum Capability {
     ExclusiveConsumers,
     /// The broker can confirm that it has stored an acknowledgement.
     DurableAcknowledge,
+    /// A message with a [`REPLACE_KEY`](crate::message::REPLACE_KEY) replaces the waiting message with that key.
+    ReplaceKeys,
 }
 
 impl Capability {
@@ -62,6 +64,7 @@ impl Capability {
                 "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`"
             }
             Self::DurableAcknowledge => "; call `acknowledge`, and make the handler idempotent",
+            Self::ReplaceKeys => "; use PostgreSQL or Corriere's broker, or let the handler skip outdated work",
             _ => "",
         }
     }
@@ -82,6 +85,7 @@ impl fmt::Display for Capability {
             Self::AsyncSend => "asynchronous sends",
             Self::ExclusiveConsumers => "exclusive consumers (`consumer.exclusive`)",
             Self::DurableAcknowledge => "confirmed acknowledgements (`acknowledge_durably`)",
+            Self::ReplaceKeys => "replacing a waiting message (`replace_key`)",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

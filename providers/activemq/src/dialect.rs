@@ -90,6 +90,11 @@ impl Dialect {
         self.is_corriere
     }
 
+    /// Returns whether a message with a replace key replaces the waiting one.
+    pub fn has_replace_keys(self) -> bool {
+        self.is_corriere
+    }
+
     /// Returns whether the reserved client id denotes shared subscriptions.
     pub fn has_shared_subscriptions(self) -> bool {
         self.is_corriere

@@ -37,6 +37,7 @@ features! {
     MessageGroups, "Message groups";
     Scheduling, "Delayed delivery by the broker";
     DuplicateIds, "Duplicate detection";
+    ReplaceKeys, "Replacing a waiting message (`replace_key`)";
     Expiry, "Expiry";
     ExclusiveConsumers, "Exclusive consumers";
     DurableAcks, "Confirmed acks (`acknowledge_durably`)";

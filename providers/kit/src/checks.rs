@@ -57,6 +57,9 @@ pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -
     if message.group_id().is_some() {
         require::<D>(Capability::MessageGroups)?;
     }
+    if message.replace_key()?.is_some() {
+        require::<D>(Capability::ReplaceKeys)?;
+    }
     if message.properties().get(RETAIN).is_some() {
         require::<D>(Capability::RetroactiveConsumers)?;
     }

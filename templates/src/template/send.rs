@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
-use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY};
 use corriere_core::{
     Body, Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions,
     Session, Value,
@@ -157,10 +157,19 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
-    /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere and NATS treat
-    /// the id as an ordinary property.
+    /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere, PostgreSQL and
+    /// NATS treat the id as an ordinary property.
     pub fn duplicate_id(self, id: impl AsRef<str>) -> Self {
         self.property(DUPLICATE_ID, id.as_ref())
+    }
+
+    /// Makes the message replace the one with the same `key` that still waits in the queue, whether either is delayed or
+    /// not. A message that a consumer already has is not replaced. With a [delay](Self::delay), this debounces a job.
+    ///
+    /// The send fails unless the key has 1 to 512 bytes, the destination is an ordinary queue, and the broker is Corriere
+    /// or PostgreSQL.
+    pub fn replace_key(self, key: impl AsRef<str>) -> Self {
+        self.property(REPLACE_KEY, key.as_ref())
     }
 
     /// Sets the correlation id.

@@ -92,15 +92,16 @@ impl Machine {
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
         queue.dispatcher_mut().clear_scheduled();
-        if let Some(target) = queue.policy().job_target.clone() {
+        let job_target = queue.policy().job_target.clone();
+        if queue.backlog().has_last_values() && !self.discard_superseded(queue_key) {
+            return true;
+        }
+        if let Some(target) = job_target {
             if target.is_temporary() && self.destinations.find(&target).is_none() {
                 self.delete_orphaned_jobs(queue_key);
             } else {
                 self.fire_due_jobs(queue_key, &target);
             }
-            return true;
-        }
-        if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
             return true;
         }
         let is_complete = loop {

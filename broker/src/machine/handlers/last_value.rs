@@ -1,9 +1,10 @@
-//! Last-value queues, in which a message replaces the waiting message that has the same key.
+//! Last-value queues and replace keys, with which a message replaces the waiting message that has the same key.
 
 use corriere_core::DiscardReason;
 
+use crate::internal;
 use crate::machine::ids::QueueKey;
-use crate::machine::queue::{Backlog, Entry};
+use crate::machine::queue::{Backlog, EntryState};
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -13,16 +14,18 @@ impl Machine {
         if self.destinations.is_being_replaced(key) {
             return true;
         }
+        self.compare_with_scheduled(key);
         let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else {
             return true;
         };
         let unknown: Vec<_> = index.unknown().take(self.context.limits().loads).collect();
         for at in index.take_superseded().into_iter().map(|position| key.at(position)) {
+            let Some(entry) = self.destinations.entry(at) else { continue };
             // A message that is in flight is discarded only if it is requeued.
-            if self.destinations.entry(at).is_some_and(Entry::is_waiting) {
+            if entry.is_waiting() || entry.state() == EntryState::Due {
                 self.discard(at, DiscardReason::Superseded);
                 self.admission.recheck();
-            } else if self.destinations.entry(at).is_some() {
+            } else if self.destinations.queue(key).is_some_and(|it| it.policy().job_target.is_none()) {
                 // After a crash, the newer value may no longer be there to replace this one.
                 self.store_delivery_state(at);
             }
@@ -35,5 +38,37 @@ impl Machine {
             self.load_bodies(key, unknown);
         }
         false
+    }
+
+    /// Applies the replace keys that a queue has just learned across it and its queue of scheduled messages. `key` can
+    /// be either of the two.
+    fn compare_with_scheduled(&mut self, key: QueueKey) {
+        let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else { return };
+        let arrivals = index.take_new_replace_keys();
+        if arrivals.is_empty() {
+            return;
+        }
+        let Some(other) = self.counterpart_of(key) else { return };
+        for (replace_key, order) in arrivals {
+            let Some(index) = self.destinations.backlog_mut(other).and_then(Backlog::last_values_mut) else {
+                return;
+            };
+            if let Some(other_order) = index.supersede_before(&replace_key, order)
+                && let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut)
+            {
+                index.supersede_before(&replace_key, other_order);
+            }
+        }
+        self.schedule_queue(other);
+    }
+
+    /// Returns the job queue of a queue, or the target of a job queue.
+    fn counterpart_of(&self, key: QueueKey) -> Option<QueueKey> {
+        let queue = self.destinations.queue(key)?;
+        let name = match &queue.policy().job_target {
+            Some(target) => target.clone(),
+            None => internal::job_queue(queue.destination()).ok()?,
+        };
+        Some(self.destinations.find_queue(&name)?.key())
     }
 }

@@ -14,7 +14,7 @@ use corriere_store::{RecoveredMessage, StoreError};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, PageKey, Position, QueueKey};
 use crate::machine::paging::ScanWaiter;
-use crate::machine::queue::MAX_PAGE_SPAN;
+use crate::machine::queue::{Backlog, MAX_PAGE_SPAN};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -85,8 +85,10 @@ impl Machine {
         let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
         self.scheduler().index_scanned_jobs(page.0, &messages);
-        // Browsers and admin requests need every entry, but the scheduler needs only the jobs that are due next.
-        let needs_all = waiters.iter().any(|waiter| !matches!(waiter, ScanWaiter::JobIds(_)));
+        // Browsers and admin requests need every entry, and so does an index of keys. The scheduler needs only the
+        // jobs that are due next.
+        let needs_all = waiters.iter().any(|waiter| !matches!(waiter, ScanWaiter::JobIds(_)))
+            || self.destinations.backlog(queue).is_some_and(Backlog::has_last_values);
         let distant = if needs_all {
             Vec::new()
         } else {

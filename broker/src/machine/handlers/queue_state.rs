@@ -44,6 +44,10 @@ impl Machine {
                 }
             }
             QueueSetting::Created => {}
+            QueueSetting::Keyed => {
+                queue.backlog_mut().index_replace_keys();
+                self.context.schedule_queue(queue);
+            }
             QueueSetting::Virtual => {
                 let name = queue.destination().clone();
                 self.destinations.recover_selection(&name, value.unwrap_or_default());

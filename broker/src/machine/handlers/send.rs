@@ -107,6 +107,7 @@ impl Machine {
     pub(crate) fn check_later_send(&self, message: &Message, now: Timestamp) -> Result<(), ProviderError> {
         self.check_message(message)?;
         DuplicateKey::of(message, self.destinations.config())?;
+        message.replace_key()?;
         self.scheduler.check(message, now)
     }
 

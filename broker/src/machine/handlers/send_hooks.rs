@@ -1,15 +1,18 @@
-//! What the scheduler, mailboxes and retained messages add to a send. The path of a send knows them only through these
+//! What the scheduler, mailboxes, replace keys and retained messages add to a send. The path of a send knows them only through these
 //! hooks, each of which does nothing for an ordinary message.
 
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Message};
 
+use crate::internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
+use crate::machine::facts::QueueSetting;
 use crate::machine::ids::ConnectionKey;
 use crate::machine::mailboxes::is_transient;
+use crate::machine::queue::set_send_order;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::store_writes::SideWrites;
@@ -25,6 +28,10 @@ impl Machine {
         if self.destinations.has_forward_rules() {
             self.create_mirrors(sender, message)?;
         }
+        let has_replace_key = message.replace_key()?.is_some();
+        if has_replace_key {
+            set_send_order(Arc::make_mut(message), self.cache.last_id());
+        }
         if self.scheduler.divert(message, self.context.wall(), self.destinations.last_key())? {
             job::set_owner(Arc::make_mut(message), self.schedule_owner(sender));
         }
@@ -32,7 +39,24 @@ impl Machine {
         if self.mailboxes.is_attached(sender) && is_transient(destination, &self.destinations) {
             return Ok(());
         }
-        self.create_for_send(sender, destination)
+        self.create_for_send(sender, destination)?;
+        if has_replace_key {
+            self.index_replace_keys(destination);
+            if let Some(target) = internal::job_target(destination) {
+                self.index_replace_keys(&target);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a queue keep track of replace keys from now on. The store gets that fact before the first such message.
+    fn index_replace_keys(&mut self, queue: &Destination) {
+        let Some(queue) = self.destinations.find_queue(queue) else { return };
+        if !queue.backlog().has_replace_keys() {
+            let key = queue.key();
+            self.put_queue_setting(key, QueueSetting::Keyed, "");
+            self.apply_queue_setting(key, QueueSetting::Keyed, Some(""));
+        }
     }
 
     /// Fails if the sender has no quota for what a new message makes the broker hold, besides the message.

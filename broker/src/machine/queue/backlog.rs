@@ -78,7 +78,7 @@ pub(crate) struct Backlog {
     scheduled: BTreeSet<(Timestamp, Position)>,
     /// The scheduled jobs that are due, ordered by delivery time.
     due_jobs: BTreeSet<(Timestamp, Position)>,
-    /// The key index of a last-value queue. Such a queue never unloads its entries.
+    /// The key index of a last-value queue, or of a queue that has received a replace key. Such a queue never unloads its entries.
     last_values: Option<Box<LastValues>>,
     /// Messages whose bodies must be loaded from the store before they can be dead-lettered. Some of these
     /// messages may already have left the queue.
@@ -99,7 +99,30 @@ impl Backlog {
     }
 
     pub(super) fn with_last_value_key(self, property: Option<String>) -> Self {
-        Self { last_values: property.map(|property| Box::new(LastValues::new(property))), ..self }
+        Self { last_values: property.map(|property| Box::new(LastValues::new(Some(property)))), ..self }
+    }
+
+    #[inline]
+    pub(crate) fn has_last_values(&self) -> bool {
+        self.last_values.is_some()
+    }
+
+    pub(crate) fn has_replace_keys(&self) -> bool {
+        self.last_values.as_ref().is_some_and(|index| index.has_replace_keys)
+    }
+
+    /// Starts to index the messages by their replace keys. A last-value queue has indexed them already.
+    pub(crate) fn index_replace_keys(&mut self) {
+        let index = self.last_values.get_or_insert_with(|| {
+            let mut index = LastValues::new(None);
+            for (position, entry) in self.entries.iter() {
+                if entry.state != EntryState::Quarantined {
+                    index.insert(position, entry.body());
+                }
+            }
+            Box::new(index)
+        });
+        index.has_replace_keys = true;
     }
 
     pub(crate) fn last_values_mut(&mut self) -> Option<&mut LastValues> {

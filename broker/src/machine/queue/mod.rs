@@ -24,6 +24,7 @@ use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
+pub(crate) use last_values::set_send_order;
 pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
 pub(crate) use backlog::Backlog;

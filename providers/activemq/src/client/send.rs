@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Schedule;
-use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
+use corriere_core::provider::{Capability, Confirmation, ProviderError, Receipt, SendMessage};
 
 use super::commands::done;
 use super::error::RequestContext;
@@ -26,6 +26,10 @@ impl State {
         let SendMessage { producer, mut message, transaction, timeout } = send;
         if !self.peer.dialect.has_delivery_time() {
             convert_delivery_time(&mut message)?;
+        }
+        // A bridge must be able to pass on whatever its own broker has accepted.
+        if !self.peer.dialect.has_replace_keys() && !message.is_bridged() && message.replace_key()?.is_some() {
+            return Err(ProviderError::Unsupported(Capability::ReplaceKeys));
         }
         let producer_id = match self.producers.get(&producer) {
             Some(producer) => producer.id.clone(),

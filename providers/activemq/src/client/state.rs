@@ -65,6 +65,9 @@ impl Peer {
         if self.dialect.has_shared_subscriptions() {
             capabilities.push(Capability::SharedSubscriptions);
         }
+        if self.dialect.has_replace_keys() {
+            capabilities.push(Capability::ReplaceKeys);
+        }
         Capabilities::of(&capabilities)
     }
 }

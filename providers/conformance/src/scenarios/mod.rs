@@ -63,6 +63,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(optional::unsettled_group_stays_with_one_consumer, Some(Feature::MessageGroups)),
     scenario!(optional::delayed_message_arrives_when_it_is_due, Some(Feature::Scheduling)),
     scenario!(optional::repeated_duplicate_id_is_discarded, Some(Feature::DuplicateIds)),
+    scenario!(optional::send_replaces_only_the_waiting_message_with_its_key, Some(Feature::ReplaceKeys)),
     scenario!(optional::expired_message_is_not_delivered, Some(Feature::Expiry)),
     scenario!(optional::standby_takes_over_from_the_exclusive_consumer, Some(Feature::ExclusiveConsumers)),
     scenario!(optional::durable_acknowledgement_removes_only_its_message, Some(Feature::DurableAcks)),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
-use corriere_core::message::{DUPLICATE_ID, GROUP_ID, MapBody, StreamBody};
+use corriere_core::message::{DUPLICATE_ID, GROUP_ID, MapBody, REPLACE_KEY, StreamBody};
 use corriere_core::{Message, SendOptions, Value, Xid};
 use tokio::time::sleep;
 
@@ -68,6 +68,31 @@ pub(super) async fn repeated_duplicate_id_is_discarded(fixture: &Fixture) -> Out
         send_with(&session, &queue, text, (DUPLICATE_ID, &id)).await?;
     }
     fixture.expect_remaining(&queue, &["original"]).await
+}
+
+pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(fixture: &Fixture) -> Outcome {
+    let (queue, session) = (fixture.queue("q")?, fixture.session(Client).await?);
+    send_with(&session, &queue, "running", (REPLACE_KEY, "a")).await?;
+    let consumer = session.create_consumer_with_prefetch(&queue, 0).await?;
+    expect(&consumer, &["running"]).await?;
+    for (text, key, delay_seconds) in [
+        ("waiting", "a", 0),
+        ("other key", "b", 0),
+        ("replaced by a delayed one", "c", 0),
+        ("tomorrow", "c", 86_400),
+        ("delayed", "d", 2),
+        ("delayed", "a", 2),
+        ("instead of a delayed one", "d", 0),
+        ("latest", "a", 3),
+    ] {
+        let mut message = Message::from_text(text);
+        message.set_property(REPLACE_KEY, key)?;
+        let options = SendOptions::default().with_delivery_delay(Duration::from_secs(delay_seconds));
+        session.send(&queue, &message, &options).await?;
+    }
+    expect(&consumer, &["other key", "instead of a delayed one", "latest"]).await?;
+    session.acknowledge().await?;
+    fixture.expect_remaining(&queue, &[]).await
 }
 
 pub(super) async fn expired_message_is_not_delivered(fixture: &Fixture) -> Outcome {
