@@ -17,7 +17,8 @@ pub fn split_options(url: &str) -> (&str, &str) {
 }
 
 /// Splits the options of `url` into those of the client and those of its provider. A provider's options are named
-/// after its scheme: `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have none.
+/// after its scheme: `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have none. A database URL keeps
+/// the options that it has elsewhere, so its provider gets all but the client's.
 #[must_use]
 pub fn partition_options(url: &str) -> (String, String) {
     let query = split_options(url).1;
@@ -26,9 +27,41 @@ pub fn partition_options(url: &str) -> (String, String) {
         return (query.to_owned(), String::new());
     }
     let prefix = format!("{scheme}.");
-    let (provider, client): (Vec<_>, Vec<_>) =
-        query.split('&').partition(|option| option.starts_with(&prefix));
+    let (provider, client): (Vec<_>, Vec<_>) = query.split('&').partition(|option| {
+        if is_database(url) {
+            !option.is_empty() && !option.starts_with("jms.") && !option.starts_with("tls.")
+        } else {
+            option.starts_with(&prefix)
+        }
+    });
     (client.join("&"), provider.join("&"))
+}
+
+fn is_database(url: &str) -> bool {
+    let scheme = url.split(':').next().unwrap_or_default();
+    scheme.eq_ignore_ascii_case("postgres") || scheme.eq_ignore_ascii_case("postgresql")
+}
+
+/// Moves the `user:password@` of a database URL into the options `user` and `password`, which errors and logs never
+/// quote. Returns `None` for any other URL.
+pub(crate) fn without_database_login(url: &str) -> Option<String> {
+    if !is_database(url) {
+        return None;
+    }
+    let (scheme, rest) = url.split_once("://")?;
+    let authority = rest.split(['/', '?', '#']).next()?;
+    let (login, rest) = (&rest[..authority.rfind('@')?], &rest[authority.rfind('@')? + 1..]);
+    let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+    // The login is percent-encoded already, except for what has a meaning only in a query.
+    let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");
+    let (user, password) = login.split_once(':').unwrap_or((&login, ""));
+    let mut options = Vec::new();
+    for (name, value) in [("user=", user), ("password=", password), ("", query)] {
+        if !value.is_empty() {
+            options.push(format!("{name}{value}"));
+        }
+    }
+    Some(format!("{scheme}://{address}?{}", options.join("&")))
 }
 
 /// Returns whether `url` has the scheme `discovery`.
@@ -85,6 +118,18 @@ mod tests {
     fn options_named_after_the_scheme_belong_to_the_provider() {
         let (client, provider) = partition_options("kafka+ssl://h?kafka.a=1&tls.ca=x&nats.b=2&kafka.c=3");
         assert_eq!((client.as_str(), provider.as_str()), ("tls.ca=x&nats.b=2", "kafka.a=1&kafka.c=3"));
+    }
+
+    #[test]
+    fn database_url_gives_its_login_and_its_own_options_to_the_provider() {
+        let url =
+            without_database_login("postgresql://shop:a+b&c@d%2F@db/shop?sslmode=require&jms.clientID=x");
+        let url = url.unwrap();
+        assert_eq!(split_options(&url).0, "postgresql://db/shop");
+        let (client, provider) = partition_options(&url);
+        assert_eq!(client, "jms.clientID=x");
+        assert_eq!(provider, "user=shop&password=a%2Bb%26c%40d%2F&sslmode=require");
+        assert_eq!(without_database_login("tcp://shop:secret@mq:61616"), None);
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub(crate) fn of_scheme(scheme: &str) -> Option<&'static str> {
         "discovery" => "discovery",
         "kafka" | "kafka+ssl" => "kafka",
         "nats" | "nats+ssl" => "nats",
+        "postgres" | "postgresql" => "postgres",
         "rabbitmq" | "rabbitmq+ssl" => "rabbitmq",
         _ => return None,
     })

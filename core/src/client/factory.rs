@@ -1,5 +1,6 @@
 //! Connection factories.
 
+use std::borrow::Cow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -287,9 +288,18 @@ impl ConnectionFactory {
         if let Some(url) = &self.url.failover {
             return Ok(Arc::new(FailoverProvider(url.clone())));
         }
-        match &self.url.provider_options {
-            Some(options) => provider_for(&self.url.scheme, &format!("{}?{}", self.url.target, options.0)),
-            None => provider_for(&self.url.scheme, &self.url.target),
+        let (scheme, address) = self.provider_address();
+        provider_for(scheme, &address)
+    }
+
+    /// Returns the URL's scheme, and the address that its provider opens. The address may contain secrets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn provider_address(&self) -> (&str, Cow<'_, str>) {
+        let FactoryUrl { scheme, target, provider_options, .. } = &*self.url;
+        match provider_options {
+            Some(options) => (scheme, format!("{target}?{}", options.0).into()),
+            None => (scheme, target.into()),
         }
     }
 

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker_url::{is_discovery, partition_options, replacement_for, split_options};
+use crate::broker_url::{
+    is_discovery, partition_options, replacement_for, split_options, without_database_login,
+};
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
@@ -277,6 +279,8 @@ fn check_scheme(address: &str) -> Result<(), UrlError> {
 
 impl FactoryUrl {
     pub(super) fn parse(url: &str) -> Result<Self, UrlError> {
+        let rewritten = without_database_login(url);
+        let url = rewritten.as_deref().unwrap_or(url);
         // Check this first, because the other errors quote the URL.
         if let Some(url) = redact_user_info(url) {
             return Err(UrlError::UserInfo { url });

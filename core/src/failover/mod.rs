@@ -63,6 +63,10 @@ impl Provider for FailoverProvider {
         self.providers().all(|provider| provider.has_atomic_transactions())
     }
 
+    fn keeps_redelivery_delays(&self) -> bool {
+        self.providers().any(|provider| provider.keeps_redelivery_delays())
+    }
+
     fn can_pipeline_outputs(&self) -> bool {
         self.providers().all(|provider| provider.can_pipeline_outputs())
     }

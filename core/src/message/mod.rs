@@ -229,7 +229,8 @@ impl Message {
         if let Some(to) = &self.headers.destination
             && (to.kind() != crate::DestinationKind::Queue || !to.is_physical())
         {
-            let reason = format!("only a message for an ordinary queue can replace another, not one for `{to}`");
+            let reason =
+                format!("only a message for an ordinary queue can replace another, not one for `{to}`");
             return Err(MessageError::property_value(REPLACE_KEY, reason));
         }
         match value.as_str() {

@@ -64,7 +64,9 @@ impl Capability {
                 "; for a delay, configure `[data_sources.NAME]`, and for a recurring schedule, use `#[corriere::scheduled]`"
             }
             Self::DurableAcknowledge => "; call `acknowledge`, and make the handler idempotent",
-            Self::ReplaceKeys => "; use PostgreSQL or Corriere's broker, or let the handler skip outdated work",
+            Self::ReplaceKeys => {
+                "; use PostgreSQL or Corriere's broker, or let the handler skip outdated work"
+            }
             _ => "",
         }
     }

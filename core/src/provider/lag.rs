@@ -1,6 +1,7 @@
 //! The consumer lag that providers measure, collected for the metrics of the whole process.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -19,6 +20,7 @@ struct Gauge {
     destination: Destination,
     subscription: Arc<str>,
     messages: Mutex<Option<u64>>,
+    oldest: Mutex<Option<Duration>>,
 }
 
 impl LagGauge {
@@ -27,8 +29,8 @@ impl LagGauge {
     #[must_use]
     pub fn register(destination: &Destination, kind: &SubscriptionKind) -> Self {
         let subscription = kind.name().cloned().unwrap_or_default();
-        let gauge =
-            Arc::new(Gauge { destination: destination.clone(), subscription, messages: Mutex::new(None) });
+        let (messages, oldest) = Default::default();
+        let gauge = Arc::new(Gauge { destination: destination.clone(), subscription, messages, oldest });
         // Each temporary name would add a series that a metrics recorder cannot remove.
         if !destination.is_temporary() {
             let mut gauges = GAUGES.lock();
@@ -43,14 +45,31 @@ impl LagGauge {
         *self.0.messages.lock() = Some(messages);
     }
 
+    /// Records how long the oldest of the messages has waited, which applications publish as
+    /// `corriere_consumer_lag_seconds`.
+    pub fn set_oldest(&self, age: Duration) {
+        *self.0.oldest.lock() = Some(age);
+    }
+
+    /// Returns the destination, the subscription name and the age of each gauge that has one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn all_ages() -> Vec<(Destination, Arc<str>, Duration)> {
+        Self::list(|gauge| *gauge.oldest.lock())
+    }
+
     /// Returns the destination, the subscription name and the value of each gauge.
     #[doc(hidden)]
     #[must_use]
     pub fn all() -> Vec<(Destination, Arc<str>, u64)> {
+        Self::list(|gauge| *gauge.messages.lock())
+    }
+
+    fn list<T>(read: fn(&Gauge) -> Option<T>) -> Vec<(Destination, Arc<str>, T)> {
         let mut values = Vec::new();
         for gauge in GAUGES.lock().iter().filter_map(Weak::upgrade) {
-            if let Some(messages) = *gauge.messages.lock() {
-                values.push((gauge.destination.clone(), Arc::clone(&gauge.subscription), messages));
+            if let Some(value) = read(&gauge) {
+                values.push((gauge.destination.clone(), Arc::clone(&gauge.subscription), value));
             }
         }
         values

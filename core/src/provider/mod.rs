@@ -94,6 +94,12 @@ pub trait Provider: Debug + Send + Sync {
         true
     }
 
+    /// Returns whether a redelivery delay outlasts its consumer, although the broker lacks
+    /// [`Capability::BrokerRedelivery`].
+    fn keeps_redelivery_delays(&self) -> bool {
+        false
+    }
+
     /// Returns whether a listener may submit an output before its previous one is confirmed. It must not if the
     /// provider repeats unconfirmed sends, and the broker could store the later one first.
     fn can_pipeline_outputs(&self) -> bool {
