@@ -68,6 +68,8 @@ pub mod listener_container;
 mod macro_examples;
 pub mod middleware;
 pub mod observability;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 pub mod prelude;
 #[cfg(feature = "provider")]
 pub mod provider;

@@ -10,12 +10,15 @@ use crate::peer::{Peer, next, or_timeout};
 
 over_each_peer! {
     consumer_advisories_report_existing_new_and_closed_consumers
-        except RabbitMq "Unsupported(Selectors)",
+        except RabbitMq "Unsupported(Selectors)"
+        except Postgres "advisory topics",
     advisories_follow_the_life_of_a_connection
         as "Topics: advisories"
-        except RabbitMq "advisory topics",
+        except RabbitMq "advisory topics"
+        except Postgres "advisory topics",
     expired_and_dead_lettered_messages_are_reported
-        except RabbitMq "advisory topics",
+        except RabbitMq "advisory topics"
+        except Postgres "advisory topics",
 }
 
 async fn watch(peer: &Peer, family: AdvisoryTopic, destination: &Destination) -> Consumer {

@@ -15,6 +15,7 @@ const BROKERS: &[(&str, &str)] = &[
     ("Corriere", "tests/providers/features/corriere.txt"),
     ("ActiveMQ", "tests/providers/features/activemq.txt"),
     ("Artemis", "tests/providers/features/artemis.txt"),
+    ("PostgreSQL", "providers/postgres/features.txt"),
     ("RabbitMQ", "providers/rabbitmq/features.txt"),
     ("NATS", "providers/nats/features.txt"),
     ("Kafka", "providers/kafka/features.txt"),
@@ -64,6 +65,12 @@ async fn activemq_conforms() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn rabbitmq_conforms() {
     Suite::new(Peer::rabbitmq().url(), &features("RabbitMQ")).run().await.assert_passed();
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn postgres_conforms() {
+    Suite::new(Peer::postgres().url(), &features("PostgreSQL")).run().await.assert_passed();
 }
 
 #[tokio::test]

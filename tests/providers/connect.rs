@@ -10,7 +10,8 @@ use crate::peer::{Peer, or_timeout};
 over_each_peer! {
     client_id_is_exclusive_to_one_connection,
     broker_with_no_configured_users_accepts_any_credentials
-        except RabbitMq "ACCESS_REFUSED",
+        except RabbitMq "ACCESS_REFUSED"
+        except Postgres "password authentication failed",
     connection_reports_the_capabilities_of_its_broker,
 }
 

@@ -47,7 +47,7 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
     assert!(cause(&letters[0]).contains("it is raining"), "{}", cause(&letters[0]));
     // The property is the number of failed deliveries, but ActiveMQ counts only the deliveries from the DLQ.
     let count = letters[0].property::<i32>("JMSXDeliveryCount").unwrap();
-    assert_eq!(count, Some(if peer.is_corriere() || peer.is_rabbitmq() { 3 } else { 1 }));
+    assert_eq!(count, Some(if peer.is_corriere() || peer.uses_kit() { 3 } else { 1 }));
 }
 
 async fn message_that_the_client_explicitly_dead_letters_is_not_redelivered(peer: &Peer) {
@@ -87,7 +87,7 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
     assert_eq!(headers.reply_to, Some(peer.queue("replies")));
     assert_eq!((headers.priority.level(), headers.delivery_mode), (7, DeliveryMode::Persistent));
     assert_eq!(letters[0].property::<i64>("customer").unwrap(), Some(17));
-    if peer.is_corriere() || peer.is_rabbitmq() {
+    if peer.is_corriere() || peer.uses_kit() {
         let origin = letters[0].property::<String>("dlqOriginalDestination").unwrap();
         assert_eq!(origin, Some(q.to_string()));
     }

@@ -1,5 +1,5 @@
 //! The JMS details beyond the [`conformance`] suite. The same client tests run against the embedded broker (`vm:`), Corriere
-//! over `tcp:`, ActiveMQ and RabbitMQ, and generate a capability table of the user guide.
+//! over `tcp:`, ActiveMQ, RabbitMQ and PostgreSQL, and generate a capability table of the user guide.
 //!
 //! Each scenario takes a [`Peer`], and [`over_each_peer`] generates one test per broker. Where the brokers
 //! differ in a detail, the scenario branches on the peer and asserts each behaviour.
@@ -29,6 +29,7 @@ mod histories;
 mod network_failure;
 mod peer;
 mod pipeline;
+mod postgres;
 mod prefetch;
 mod properties;
 mod pull;

@@ -13,6 +13,7 @@ use corriere_core::{
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_store::MemoryStore;
 use corriere_tests::broker_helpers::assert_conserved;
+use corriere_tests::databases::Database;
 use corriere_tests::java::ActiveMq;
 use corriere_tests::rabbitmq::RabbitMq;
 
@@ -43,6 +44,7 @@ pub(crate) enum Kind {
     Corriere,
     ActiveMq,
     RabbitMq,
+    Postgres,
 }
 
 impl Peer {
@@ -98,6 +100,15 @@ impl Peer {
         Self::new(Kind::RabbitMq, broker.url(0), next_test_id())
     }
 
+    /// Returns the PostgreSQL database shared by all tests.
+    pub(crate) fn postgres() -> Self {
+        Self::on_postgres(shared_postgres().url())
+    }
+
+    pub(crate) fn on_postgres(url: String) -> Self {
+        Self::new(Kind::Postgres, url, next_test_id())
+    }
+
     fn new(kind: Kind, url: String, test_id: u64) -> Self {
         Self { url, kind, test_id, broker: None, _acceptor: None }
     }
@@ -142,6 +153,11 @@ impl Peer {
         self.kind == Kind::RabbitMq
     }
 
+    /// Returns `true` if the peer's provider is built on the provider kit.
+    pub(crate) fn uses_kit(&self) -> bool {
+        matches!(self.kind, Kind::RabbitMq | Kind::Postgres)
+    }
+
     /// Returns `true` if the peer uses the `vm:` transport. With this transport, the broker dispatches a
     /// message to a ready consumer before `send` returns.
     pub(crate) fn is_embedded(&self) -> bool {
@@ -159,7 +175,8 @@ impl Peer {
     }
 
     pub(crate) fn factory(&self, options: &str) -> ConnectionFactory {
-        ConnectionFactory::from_url(&format!("{}?{options}", self.url)).unwrap()
+        let separator = if self.url.contains('?') { '&' } else { '?' };
+        ConnectionFactory::from_url(&format!("{}{separator}{options}", self.url)).unwrap()
     }
 
     /// Opens and starts a connection with the given URL options.
@@ -254,6 +271,11 @@ pub(crate) async fn next_unacked(consumer: &Consumer) -> Delivery {
 /// sets the delay.
 pub(crate) fn redeliver(delay: Option<Duration>) -> Release {
     Release::Redeliver { delay, cause: Cause::failure("it is raining") }
+}
+
+pub(crate) fn shared_postgres() -> &'static Database {
+    static SHARED: OnceLock<Database> = OnceLock::new();
+    SHARED.get_or_init(Database::postgres)
 }
 
 fn next_test_id() -> u64 {

@@ -71,7 +71,7 @@ async fn redelivery_delay_blocks_only_the_consumer_that_failed(peer: &Peer) {
     assert_eq!(receive_summaries(&other, 2).await, first_deliveries(1..=2));
     assert!(or_timeout(failing.receive_no_wait()).await.unwrap().is_none());
     or_timeout(session.close()).await.unwrap();
-    if peer.is_corriere() || peer.is_rabbitmq() {
+    if peer.is_corriere() || peer.uses_kit() {
         assert!(
             or_timeout(other.receive_no_wait()).await.unwrap().is_none(),
             "the delay outlasts the session"

@@ -11,22 +11,27 @@ use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summari
 
 over_each_peer! {
     feature_demos_print_the_expected_output
-        except RabbitMq "does not support browsing",
+        except RabbitMq "does not support browsing"
+        except Postgres "selectors on queues",
     wildcard_consumer_rolls_back_and_commits_messages_of_several_queues
         as "Destinations: wildcards in queue names"
-        except RabbitMq "wildcards in queue names",
+        except RabbitMq "wildcards in queue names"
+        except Postgres "wildcards in queue names",
     retroactive_consumer_receives_the_retained_message
         as "Topics: retroactive consumers"
-        except RabbitMq "Unsupported(RetroactiveConsumers)",
+        except RabbitMq "Unsupported(RetroactiveConsumers)"
+        except Postgres "Unsupported(RetroactiveConsumers)",
     shared_subscription_divides_messages_among_connections
         except ActiveMq "Unsupported(SharedSubscriptions)",
     wildcard_subscriber_receives_from_matching_topics,
     composite_send_reaches_each_member
         as "Destinations: composite destinations"
-        except RabbitMq "Unsupported(CompositeDestinations)",
+        except RabbitMq "Unsupported(CompositeDestinations)"
+        except Postgres "Unsupported(CompositeDestinations)",
     virtual_topic_copies_messages_to_consumer_queues
         as "Destinations: virtual topics"
-        except RabbitMq "Unsupported(VirtualTopics)",
+        except RabbitMq "Unsupported(VirtualTopics)"
+        except Postgres "Unsupported(VirtualTopics)",
 }
 
 /// Runs each demo in `examples/features` and checks its output.

@@ -77,7 +77,7 @@ async fn saga_shares_its_subscription_or_names_virtual_topics(peer: &Peer) {
         .connection_factory("broker", peer.factory(""))
         .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
     let started = or_timeout(builder.start()).await;
-    if peer.is_corriere() || peer.is_rabbitmq() {
+    if peer.is_corriere() || peer.uses_kit() {
         let app = started.unwrap();
         or_timeout(app.container("rumour").unwrap().ready()).await;
         or_timeout(app.stop()).await;

@@ -53,6 +53,15 @@ macro_rules! over_each_peer {
                 crate::scenario::run((file!(), stringify!($name)), &peer, super::$name).await;
             })*
         }
+
+        mod postgres {
+            $(#[tokio::test]
+            #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+            async fn $name() {
+                let peer = crate::peer::Peer::postgres();
+                crate::scenario::run((file!(), stringify!($name)), &peer, super::$name).await;
+            })*
+        }
     };
 }
 
@@ -85,14 +94,14 @@ pub(crate) async fn run(id: (&str, &str), peer: &Peer, steps: impl AsyncFnOnce(&
 #[test]
 fn capability_table_in_the_guide_is_up_to_date() {
     let row = |scenario: &Scenario| {
-        let cells = [Kind::Vm, Kind::Corriere, Kind::ActiveMq, Kind::RabbitMq]
+        let cells = [Kind::Vm, Kind::Corriere, Kind::ActiveMq, Kind::RabbitMq, Kind::Postgres]
             .map(|kind| if scenario.expected_failure(kind).is_some() { "**No**" } else { "Yes" });
         format!("| {} | {} |", scenario.capability, cells.join(" | "))
     };
     let mut rows: Vec<_> =
         inventory::iter::<Scenario>().filter(|it| !it.capability.is_empty()).map(row).collect();
     rows.sort();
-    check_table(&["Embedded", "Corriere over TCP", "ActiveMQ", "RabbitMQ"], &rows);
+    check_table(&["Embedded", "Corriere over TCP", "ActiveMQ", "RabbitMQ", "PostgreSQL"], &rows);
 }
 
 /// Compares `rows` with the guide's table for `brokers`, or replaces its rows if `CONFIG_DOCS` is `overwrite`.

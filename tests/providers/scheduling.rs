@@ -9,7 +9,8 @@ use crate::peer::{Peer, or_timeout};
 
 over_each_peer! {
     template_schedules_lists_and_cancels_messages
-        except RabbitMq "Scheduling",
+        except RabbitMq "Scheduling"
+        except Postgres "cannot repeat it",
 }
 
 async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {

@@ -7,14 +7,16 @@ use crate::peer::{Peer, first_deliveries, next, or_timeout, receive_summaries, s
 
 over_each_peer! {
     selectors_filter_messages_for_queue_consumers_topic_subscribers_and_browsers
-        except RabbitMq "Unsupported",
+        except RabbitMq "Unsupported"
+        except Postgres "selectors on queues",
     broker_evaluates_selector_expressions
         except RabbitMq "Unsupported(Selectors)",
     changing_the_selector_recreates_a_durable_subscription
         except RabbitMq "Unsupported(Selectors)",
     exclusive_and_priority_options_determine_which_consumer_gets_messages
         as "Consumers: priorities, and exclusive beside ordinary consumers"
-        except RabbitMq "already consumes it without `consumer.exclusive`",
+        except RabbitMq "already consumes it without `consumer.exclusive`"
+        except Postgres "already consumes it without `consumer.exclusive`",
 }
 
 /// Sends two text messages. The first, `plain`, has default headers. The second, `marked`, has a correlation

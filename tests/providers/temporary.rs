@@ -15,7 +15,8 @@ over_each_peer! {
     only_the_owning_connection_can_consume_from_a_temporary_queue,
     temporary_queue_cannot_be_deleted_while_in_use_and_rejects_sends_once_deleted,
     client_is_notified_of_existing_new_and_deleted_temporary_destinations
-        except RabbitMq "Unsupported(Events)",
+        except RabbitMq "Unsupported(Events)"
+        except Postgres "Unsupported(Events)",
     message_sent_to_a_temporary_topic_reaches_all_consumers,
     temporary_reply_queue_can_be_reused_for_many_requests,
 }

@@ -141,7 +141,7 @@ async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activem
     // A remote transacted send is asynchronous, so it appears to succeed.
     assert_eq!(sent.is_err(), peer.is_embedded());
     let committed = or_timeout(session.commit()).await;
-    if peer.is_corriere() || peer.is_rabbitmq() {
+    if peer.is_corriere() || peer.uses_kit() {
         committed.unwrap();
         assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the rest of the transaction commits");
         return;

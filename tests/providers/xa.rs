@@ -7,15 +7,20 @@ use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first, next, nth, receive_summarie
 
 over_each_peer! {
     rollback_redelivers_and_commit_consumes
-        except RabbitMq "Unsupported(DistributedTransactions)",
+        except RabbitMq "Unsupported(DistributedTransactions)"
+        except Postgres "Unsupported(DistributedTransactions)",
     suspended_and_joined_work_commits_with_its_branch
-        except RabbitMq "Unsupported(DistributedTransactions)",
+        except RabbitMq "Unsupported(DistributedTransactions)"
+        except Postgres "Unsupported(DistributedTransactions)",
     prepared_branch_is_recovered_by_another_connection
-        except RabbitMq "Unsupported(DistributedTransactions)",
+        except RabbitMq "Unsupported(DistributedTransactions)"
+        except Postgres "Unsupported(DistributedTransactions)",
     misuse_is_reported_with_xa_codes
-        except RabbitMq "Unsupported(DistributedTransactions)",
+        except RabbitMq "Unsupported(DistributedTransactions)"
+        except Postgres "Unsupported(DistributedTransactions)",
     prepared_branch_accepts_only_a_two_phase_commit_or_a_rollback
-        except RabbitMq "Unsupported(DistributedTransactions)",
+        except RabbitMq "Unsupported(DistributedTransactions)"
+        except Postgres "Unsupported(DistributedTransactions)",
 }
 
 async fn open(peer: &Peer) -> XaSession {

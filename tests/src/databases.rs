@@ -151,6 +151,7 @@ impl Database {
         if self.is_postgres {
             command.arg("QUIT").arg(postgres_program("postgres"));
             command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(directory);
+            command.args(["-c", "shared_preload_libraries=pg_stat_statements"]);
         } else {
             command.args(["KILL", "mariadbd"]).args(self.mariadb_options()).arg("--bind-address=127.0.0.1");
             command.arg(format!("--socket={}/socket", directory.display()));

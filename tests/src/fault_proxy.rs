@@ -94,6 +94,11 @@ impl FaultProxy {
         self.state.send_modify(|state| state.is_blackholed = true);
     }
 
+    /// Ends a [`Self::blackhole`]. The connections that have sent anything meanwhile stay open and silent.
+    pub fn resume_for_new_connections(&self) {
+        self.state.send_modify(|state| state.is_blackholed = false);
+    }
+
     /// Makes the proxy cut a connection after forwarding `bytes` more bytes from the client to the broker.
     pub fn cut_after_sending(&self, bytes: usize) {
         self.state.send_modify(|state| state.upstream_budget = Some(bytes));

@@ -31,6 +31,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     ("container/testing", &["core", "templates", "container", "container/*", "broker", "broker/*"]),
     ("container/*", &["core", "core/*", "templates", "container"]),
+    ("providers/postgres", &["core", "core/database", "providers/kit"]),
     ("providers/*", &["core", "core/socket", "core/tls", "providers/kit"]),
     ("broker", &["core", "broker/stores/interface"]),
     ("broker/stores/interface", &["core"]),

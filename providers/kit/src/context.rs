@@ -47,6 +47,13 @@ impl Context {
         self.closing.is_cancelled()
     }
 
+    /// Returns `true` once the connection has been closed, dropped or lost.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        // The application learns of a failure under this lock, before the token is cancelled.
+        self.sink.lock().is_none() || self.ended.is_cancelled()
+    }
+
     /// Spawns a background task that is aborted when the connection ends. If it panics, the connection fails.
     pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let context = Arc::clone(self);

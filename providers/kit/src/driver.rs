@@ -87,6 +87,10 @@ pub trait Link: Send + Sync + 'static {
     /// The consumer type.
     type Receiver: Receiver;
 
+    /// Whether the broker applies all records of a [`Batch`] or none, including those of [`Self::encode_ack`]. Such a
+    /// link must report an unknown outcome as [`ProviderError::ConnectionLost`], by the batch's deadline. Default: `false`.
+    const HAS_ATOMIC_COMMITS: bool = false;
+
     /// Encodes a message on the sender's task.
     ///
     /// # Errors
@@ -107,6 +111,12 @@ pub trait Link: Send + Sync + 'static {
         self.encode(destination, letter)
     }
 
+    /// Encodes a transaction's acknowledgement, if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS). Returns `None`
+    /// if there is nothing left to do. The receiver still gets the tag after the commit.
+    fn encode_ack(&self, _tag: &<Self::Receiver as Receiver>::Tag) -> Option<Self::Record> {
+        None
+    }
+
     /// Creates the destinations if necessary, and starts to send the records. Returns as soon as the next batch
     /// cannot overtake them. The kit drops this future or the [`Confirm`] one second after [`Batch::deadline`].
     ///
@@ -123,6 +133,14 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// Returns [`Context::subscription_in_use`] if the subscription has another topic and cannot be replaced.
     async fn subscribe(&self, subscription: &Subscription) -> Result<Self::Receiver, ProviderError>;
+
+    /// Takes a snapshot of a queue. Override this method if the driver declares [`Capability::Browse`].
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the request.
+    async fn browse(&self, _queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {
+        Err(ProviderError::Unsupported(Capability::Browse))
+    }
 
     /// Deletes a durable subscription that this connection is not using.
     ///
@@ -154,11 +172,22 @@ pub trait Link: Send + Sync + 'static {
     async fn close(&self) {}
 }
 
+/// The messages that a queue had when [`Link::browse`] was called.
+#[async_trait]
+pub trait Browser: Send + 'static {
+    /// Returns the next few messages that still exist, in delivery order and with their delivery counts. Returns none
+    /// only at the end.
+    ///
+    /// # Errors
+    /// An error ends the browser.
+    async fn next_page(&mut self) -> Result<Vec<Message>, ProviderError>;
+}
+
 /// One message, or the messages of one transaction.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Batch<R> {
-    /// The messages in the order of their sends. Never empty.
+    /// The messages in the order of their sends, and then the records of [`Link::encode_ack`]. Never empty.
     pub records: Vec<R>,
     /// The time at which the send timeout ends.
     pub deadline: Instant,
@@ -187,6 +216,15 @@ pub type Confirm = Pin<Box<dyn Future<Output = Result<(), ProviderError>> + Send
 pub trait Receiver: Send + 'static {
     /// What the provider needs to settle a message, such as a delivery tag or an offset.
     type Tag: Send + Sync + 'static;
+
+    /// Whether the broker stores the attempts and the redelivery delay of each message, so that they survive this
+    /// process. The kit then calls [`Self::record_attempt`], and [`Self::postpone`] instead of [`Self::retry_later`].
+    /// Default: `false`.
+    const STORES_ATTEMPTS: bool = false;
+
+    /// How long the kit keeps messages that no local consumer needs. The delay lets a closed consumer's handler finish,
+    /// and lets a worker reopen its consumer without a requeue. Default: 5 s.
+    const SURPLUS_LINGER: Duration = Duration::from_secs(5);
 
     /// Waits for messages and pushes them into `window`, or returns without any to get [`Self::adjust`] called. Must
     /// be cancel safe.
@@ -233,7 +271,7 @@ pub trait Receiver: Send + 'static {
     }
 
     /// Returns `true` if the receiver has reserved more at the broker than the local consumers need. If that lasts
-    /// for five seconds, or the last consumer ends, the kit calls [`Self::release`], even with no messages.
+    /// for [`Self::SURPLUS_LINGER`], or the last consumer ends, the kit calls [`Self::release`], even with no messages.
     fn has_surplus(&self, _window: &Window<Self::Tag>) -> bool {
         false
     }
@@ -256,6 +294,14 @@ pub trait Receiver: Send + 'static {
     async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
         Ok(false)
     }
+
+    /// Notes the state of a message that stays in the window, which the next [`Self::adjust`] must store. The message has
+    /// failed, or else it `is_running`: it is a redelivery, and its handler starts after that `adjust`.
+    fn record_attempt(&mut self, _message: &Incoming<Self::Tag>, _is_running: bool) {}
+
+    /// Returns a failed message to the broker until its [`retry_at`](Incoming::retry_at). The broker must hold back the
+    /// messages with the same key meanwhile. Those in the window go to [`Self::release`] before the next [`Self::adjust`].
+    fn postpone(&mut self, _message: Incoming<Self::Tag>) {}
 
     /// Returns the time between calls to [`Self::extend`], or `None` if the broker has no acknowledgement timeout.
     fn extend_interval(&self) -> Option<Duration> {

@@ -1,7 +1,7 @@
 //! Builds a Corriere provider from a broker's basic operations.
 //!
 //! A provider implements [`Driver`], [`Link`] and [`Receiver`], and calls [`register_driver!`]. The kit adds prefetch,
-//! the acknowledgement modes, redelivery, dead letters, ordering by key and at-least-once transactions. The chapter
+//! the acknowledgement modes, redelivery, dead letters, ordering by key and transactions. The chapter
 //! "Writing a provider" of the user guide has a complete example.
 //!
 //! A connection runs three kinds of task:
@@ -30,7 +30,7 @@ pub use async_trait::async_trait;
 
 pub use self::checks::invalid_destination;
 pub use self::context::Context;
-pub use self::driver::{Batch, Confirm, Driver, Link, Receiver};
+pub use self::driver::{Batch, Browser, Confirm, Driver, Link, Receiver};
 pub use self::registration::{provider, split_options};
 pub use self::subscription::Subscription;
 pub use self::window::{Incoming, Window};

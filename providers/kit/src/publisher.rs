@@ -12,7 +12,7 @@ use corriere_core::{Destination, ProducerId};
 use futures_util::future::{Fuse, FusedFuture};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::Context;
@@ -38,11 +38,25 @@ pub(crate) struct Outgoing<R> {
     pub(crate) serial_producer: Option<ProducerId>,
 }
 
+/// The records of an ack that commits with a batch, which the source of its messages is about to encode.
+pub(crate) struct PendingAcks<R> {
+    pub(crate) source: Destination,
+    pub(crate) records: oneshot::Receiver<Vec<R>>,
+}
+
 /// A batch whose timeout has not started yet.
 struct Job<R> {
     records: Vec<R>,
+    acks: Vec<PendingAcks<R>>,
     timeout: Duration,
     is_transaction: bool,
+    waiter: Waiter,
+}
+
+/// A batch that is next in line.
+struct Ready<R> {
+    batch: Batch<R>,
+    acks: Vec<PendingAcks<R>>,
     waiter: Waiter,
 }
 
@@ -68,25 +82,26 @@ impl<R: Send + 'static> Publisher<R> {
     pub(crate) fn publish(
         &self,
         messages: Vec<Outgoing<R>>,
+        acks: Vec<PendingAcks<R>>,
         timeout: Option<Duration>,
         is_transaction: bool,
         on_result: impl FnOnce(Result<(), ProviderError>) + Send + Sync + 'static,
     ) {
-        let Some(first) = messages.first() else { return on_result(Ok(())) };
-        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        let waiter = Waiter {
-            destination: first.destination.clone(),
-            serial_producer: first.serial_producer,
-            on_result: Box::new(on_result),
+        let (destination, serial_producer) = match (messages.first(), acks.first()) {
+            (Some(first), _) => (first.destination.clone(), first.serial_producer),
+            (None, Some(ack)) => (ack.source.clone(), None),
+            (None, None) => return on_result(Ok(())),
         };
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+        let waiter = Waiter { destination, serial_producer, on_result: Box::new(on_result) };
         let records = messages.into_iter().map(|message| message.record).collect();
-        let _ = self.0.send(Job { records, timeout, is_transaction, waiter });
+        let _ = self.0.send(Job { records, acks, timeout, is_transaction, waiter });
     }
 }
 
 /// The batches that the link has not seen yet.
 struct Queue<R> {
-    ready: VecDeque<(Batch<R>, Waiter)>,
+    ready: VecDeque<Ready<R>>,
     /// The serial producers that have an unconfirmed batch, each with the batches behind it.
     held: HashMap<ProducerId, VecDeque<Job<R>>>,
 }
@@ -102,8 +117,9 @@ impl<R> Queue<R> {
         self.make_ready(job);
     }
 
-    fn make_ready(&mut self, Job { records, timeout, is_transaction, waiter }: Job<R>) {
-        self.ready.push_back((Batch { records, deadline: Instant::now() + timeout, is_transaction }, waiter));
+    fn make_ready(&mut self, Job { records, acks, timeout, is_transaction, waiter }: Job<R>) {
+        let batch = Batch { records, deadline: Instant::now() + timeout, is_transaction };
+        self.ready.push_back(Ready { batch, acks, waiter });
     }
 
     /// Reports the result of a batch, and lets its producer continue.
@@ -140,9 +156,9 @@ async fn run<L: Link>(
     let mut in_flight = FuturesOrdered::new();
     loop {
         if starting.is_terminated()
-            && let Some((batch, waiter)) = queue.ready.pop_front()
+            && let Some(next) = queue.ready.pop_front()
         {
-            starting.set(start(context.broker, &*link, batch, waiter).fuse());
+            starting.set(start(context.broker, &*link, next).fuse());
         }
         tokio::select! {
             biased;
@@ -162,14 +178,32 @@ struct Started {
     waiter: Waiter,
 }
 
-async fn start<L: Link>(broker: &'static str, link: &L, batch: Batch<L::Record>, waiter: Waiter) -> Started {
+async fn start<L: Link>(
+    broker: &'static str,
+    link: &L,
+    Ready { batch, acks, waiter }: Ready<L::Record>,
+) -> Started {
     let deadline = batch.deadline + GRACE_PERIOD;
-    let confirm: Confirm = match timeout_at(deadline, link.publish(batch)).await {
+    let confirm: Confirm = match timeout_at(deadline, publish(link, batch, acks)).await {
         Ok(Ok(confirm)) => confirm,
         Ok(Err(error)) => Box::pin(ready(Err(error))),
         Err(_) => Box::pin(ready(Err(timed_out(broker, &waiter.destination)))),
     };
     Started { confirm, deadline, waiter }
+}
+
+async fn publish<L: Link>(
+    link: &L,
+    mut batch: Batch<L::Record>,
+    acks: Vec<PendingAcks<L::Record>>,
+) -> Result<Confirm, ProviderError> {
+    for ack in acks {
+        batch.records.extend(ack.records.await.map_err(|_| ProviderError::ConnectionLost)?);
+    }
+    if batch.records.is_empty() {
+        return Ok(Box::pin(ready(Ok(()))));
+    }
+    link.publish(batch).await
 }
 
 async fn wait(context: &Context, started: Started) -> (Waiter, Result<(), ProviderError>) {
@@ -211,11 +245,12 @@ mod tests {
                 serial_producer: Some(ProducerId(producer)),
                 on_result: Box::new(|result| assert!(result.unwrap_err().is_full())),
             };
-            queue.push(Job { records: vec![text], timeout: MIN_TIMEOUT, is_transaction: false, waiter });
+            let (records, acks) = (vec![text], Vec::new());
+            queue.push(Job { records, acks, timeout: MIN_TIMEOUT, is_transaction: false, waiter });
         }
-        let (_, first) = queue.ready.pop_front().unwrap();
+        let first = queue.ready.pop_front().unwrap().waiter;
         let error = timed_out("Test", &first.destination);
         queue.complete(first, Err(error));
-        assert_eq!(Vec::from_iter(queue.ready.iter().map(|(batch, _)| batch.records[0])), ["a3", "b1"]);
+        assert_eq!(Vec::from_iter(queue.ready.iter().map(|next| next.batch.records[0])), ["a3", "b1"]);
     }
 }

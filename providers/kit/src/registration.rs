@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::checks;
 use crate::connection::Connection;
-use crate::driver::Driver;
+use crate::driver::{Driver, Link};
 
 /// Registers a driver for a URL scheme: `register_driver!("acme", AcmeDriver::parse)`.
 ///
@@ -67,7 +67,11 @@ impl<D: Driver> Provider for KitProvider<D> {
     }
 
     fn has_atomic_transactions(&self) -> bool {
-        false
+        D::Link::HAS_ATOMIC_COMMITS
+    }
+
+    fn keeps_redelivery_delays(&self) -> bool {
+        true
     }
 
     fn can_pipeline_outputs(&self) -> bool {

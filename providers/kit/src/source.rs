@@ -13,7 +13,7 @@ use corriere_core::provider::{
     SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -22,16 +22,13 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::dead_letter;
 use crate::driver::{Link, Receiver};
-use crate::publisher::{Outgoing, Publisher};
+use crate::publisher::{Outgoing, PendingAcks, Publisher};
 use crate::subscription::Subscription;
 use crate::window::Window;
 
-/// How long the source keeps messages that no local consumer needs. The delay lets a closed consumer's handler
-/// finish, and lets a worker reopen its consumer without a requeue.
-const SURPLUS_LINGER: Duration = Duration::from_secs(5);
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-type Commands = mpsc::UnboundedReceiver<(Command, Confirmer)>;
+type Requests<L> = mpsc::UnboundedReceiver<Request<<L as Link>::Record>>;
 type WindowOf<L> = Window<<<L as Link>::Receiver as Receiver>::Tag>;
 
 /// What a source consumes. Consumers with the same key share a source.
@@ -62,11 +59,24 @@ pub(crate) enum Report {
     Idle(SourceKey),
 }
 
+enum Request<R> {
+    Command(Command, Confirmer),
+    /// Asks for the records with which an atomic commit applies an ack.
+    EncodeAck(Ack, oneshot::Sender<Vec<R>>),
+}
+
 /// A handle to the task that owns a receiver. The task closes it when all handles have been dropped.
-#[derive(Clone)]
-pub(crate) struct Source {
-    commands: mpsc::UnboundedSender<(Command, Confirmer)>,
+pub(crate) struct Source<R> {
+    destination: Destination,
+    commands: mpsc::UnboundedSender<Request<R>>,
     ended: CancellationToken,
+}
+
+impl<R> Clone for Source<R> {
+    fn clone(&self) -> Self {
+        let Self { destination, commands, ended } = self;
+        Self { destination: destination.clone(), commands: commands.clone(), ended: ended.clone() }
+    }
 }
 
 pub(crate) struct SourceConfig<L: Link> {
@@ -78,12 +88,14 @@ pub(crate) struct SourceConfig<L: Link> {
     pub(crate) subscription: Subscription,
 }
 
-impl Source {
-    pub(crate) fn start<L: Link>(
+impl<R: Send + 'static> Source<R> {
+    pub(crate) fn start<L: Link<Record = R>>(
         config: SourceConfig<L>,
         receiver: L::Receiver,
-        window: WindowOf<L>,
+        mut window: WindowOf<L>,
     ) -> Self {
+        window.stores_attempts = L::Receiver::STORES_ATTEMPTS;
+        let destination = config.subscription.destination.clone();
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
         let mut task = Task {
@@ -107,12 +119,19 @@ impl Source {
             drop(task);
             drop(guard);
         });
-        Self { commands: sender, ended }
+        Self { destination, commands: sender, ended }
     }
 
     pub(crate) fn submit(&self, command: Command, confirmer: Confirmer) {
         // If the task has ended, the dropped confirmer fails the receipt.
-        let _ = self.commands.send((command, confirmer));
+        let _ = self.commands.send(Request::Command(command, confirmer));
+    }
+
+    pub(crate) fn encode_ack(&self, ack: Ack) -> PendingAcks<R> {
+        let (sender, records) = oneshot::channel();
+        // If the task has ended, the dropped sender fails the commit.
+        let _ = self.commands.send(Request::EncodeAck(ack, sender));
+        PendingAcks { source: self.destination.clone(), records }
     }
 
     /// Drops this handle, and returns a token that is cancelled when the task has ended.
@@ -147,7 +166,7 @@ struct Task<L: Link> {
 }
 
 impl<L: Link> Task<L> {
-    async fn run(&mut self, commands: &mut Commands) -> Result<(), ProviderError> {
+    async fn run(&mut self, commands: &mut Requests<L>) -> Result<(), ProviderError> {
         // Without its first consumer, the source would release whatever arrives.
         let Some(first) = commands.recv().await else { return Ok(()) };
         self.execute(first).await?;
@@ -193,7 +212,7 @@ impl<L: Link> Task<L> {
         }
     }
 
-    async fn fail(&mut self, error: ProviderError, mut commands: Commands) {
+    async fn fail(&mut self, error: ProviderError, mut commands: Requests<L>) {
         if error.ends_connection() || self.window.has_received() {
             // The broker will redeliver the receiver's messages, so the client must discard its deliveries.
             return self.config.context.fail(&error.to_string());
@@ -208,7 +227,8 @@ impl<L: Link> Task<L> {
             for confirmer in self.confirmers.drain(..) {
                 confirmer.confirm(Err(error.clone()));
             }
-            let Some((command, confirmer)) = commands.recv().await else { break };
+            let Some(request) = commands.recv().await else { break };
+            let Request::Command(command, confirmer) = request else { continue };
             if let Command::OpenSubscription(subscribe) = command {
                 self.finished.push(subscribe.subscription);
             }
@@ -218,7 +238,22 @@ impl<L: Link> Task<L> {
         let _ = self.receiver.close(Vec::new()).await;
     }
 
-    async fn execute(&mut self, (command, confirmer): (Command, Confirmer)) -> Result<(), ProviderError> {
+    async fn execute(&mut self, request: Request<L::Record>) -> Result<(), ProviderError> {
+        let (command, confirmer) = match request {
+            Request::Command(command, confirmer) => (command, confirmer),
+            Request::EncodeAck(ack, records) => {
+                let tags = self.window.covered_tags(&ack).into_iter();
+                // The commit may have timed out.
+                let _ = records.send(tags.filter_map(|tag| self.config.link.encode_ack(tag)).collect());
+                return Ok(());
+            }
+        };
+        if let Command::MarkDelivered { subscription, number } = command
+            && L::Receiver::STORES_ATTEMPTS
+            && let Some(message) = self.window.starting_redelivery(subscription, number)
+        {
+            self.receiver.record_attempt(message, true);
+        }
         if let Command::Acknowledge(ack) = &command
             && ack.kind == AckKind::Durable
         {
@@ -273,11 +308,10 @@ impl<L: Link> Task<L> {
 
     /// Dispatches the ready messages, and sends the pending retries, dead letters and acks.
     async fn settle(&mut self) -> Result<(), ProviderError> {
-        for (due, arrival) in take(&mut self.window.backlog.retries) {
-            let Some(tag) = self.window.backlog.delayed_tag(due, arrival) else { continue };
-            if self.receiver.retry_later(tag, due.saturating_duration_since(Instant::now())).await? {
-                self.window.backlog.forget_delayed(due, arrival);
-            }
+        if L::Receiver::STORES_ATTEMPTS {
+            self.store_retries().await?;
+        } else {
+            self.offer_retries().await?;
         }
         self.window.dispatch(Instant::now());
         self.deliver();
@@ -292,6 +326,36 @@ impl<L: Link> Task<L> {
             self.deliver();
         }
         Ok(())
+    }
+
+    async fn offer_retries(&mut self) -> Result<(), ProviderError> {
+        for (due, arrival) in take(&mut self.window.backlog.retries) {
+            let Some(tag) = self.window.backlog.delayed_tag(due, arrival) else { continue };
+            if self.receiver.retry_later(tag, due.saturating_duration_since(Instant::now())).await? {
+                self.window.backlog.forget_delayed(due, arrival);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the latest failures, and returns the messages to the broker whose delay holds back no consumer.
+    async fn store_retries(&mut self) -> Result<(), ProviderError> {
+        for (due, arrival) in take(&mut self.window.backlog.unrecorded) {
+            if let Some(message) = self.window.backlog.delayed_message(due, arrival) {
+                self.receiver.record_attempt(message, false);
+            }
+        }
+        if self.window.backlog.retries.is_empty() {
+            return Ok(());
+        }
+        let (postponed, followers) = self.window.backlog.take_postponed(Instant::now());
+        for message in postponed {
+            self.receiver.postpone(message);
+        }
+        if followers.is_empty() {
+            return Ok(());
+        }
+        self.receiver.release(followers, &mut self.window).await
     }
 
     fn deliver(&mut self) {
@@ -324,7 +388,7 @@ impl<L: Link> Task<L> {
         if !self.has_surplus() {
             self.release_at = None;
         } else if self.release_at.is_none() {
-            self.release_at = Some(Instant::now() + SURPLUS_LINGER);
+            self.release_at = Some(Instant::now() + L::Receiver::SURPLUS_LINGER);
         }
         if self.window.is_empty() {
             self.extend_at = None;
@@ -379,7 +443,7 @@ impl<L: Link> Task<L> {
         });
         let (confirmer, receipt) = Receipt::pending();
         match encoded {
-            Ok(letter) => publisher.publish(vec![letter], None, false, |result| {
+            Ok(letter) => publisher.publish(vec![letter], Vec::new(), None, false, |result| {
                 confirmer.confirm(result.map(|()| Confirmation::Done));
             }),
             Err(error) => confirmer.confirm(Err(error)),

@@ -1,7 +1,7 @@
 //! The description of what a receiver consumes.
 
-use corriere_core::Destination;
 use corriere_core::provider::{LagGauge, SubscriptionKind};
+use corriere_core::{Destination, Selector};
 
 /// A queue or a topic subscription to consume.
 #[derive(Clone, Debug)]
@@ -18,6 +18,12 @@ pub struct Subscription {
     pub is_retroactive: bool,
     /// Whether the first consumer's redelivery policy lets later messages pass one that awaits a retry.
     pub is_non_blocking: bool,
+    /// Whether the consumer is a listener with one worker, which has been promised the order of ungrouped messages too.
+    pub is_ordered: bool,
+    /// The selector, which the kit applies. A broker can store it, to detect that a subscription has changed.
+    pub selector: Option<Selector>,
+    /// Whether the kit skips the messages of this connection.
+    pub no_local: bool,
     /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from any task.
     pub lag: LagGauge,
 }

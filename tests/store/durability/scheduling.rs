@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
+use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
 use corriere_store::MemoryStore;
 
@@ -60,6 +61,45 @@ async fn check_delayed_messages(count: u64) {
         expect_pending(&broker, &q, count).await;
         assert_eq!(broker.drain(&q).await, first_deliveries(1..=usize::try_from(count).unwrap()));
         assert_eq!((broker.broker.schedules(), broker.broker.memory_used()), (vec![], 0));
+        broker.stop();
+    }
+}
+
+/// The keyed messages are behind more than an index page of others, in the queue and among the scheduled messages.
+#[tokio::test]
+async fn replace_key_reaches_waiting_and_delayed_messages_across_paging_and_restarts() {
+    const OTHERS: u64 = 1_100;
+    let send = async |broker: &RunningBroker, messages: &[(&str, &str, Duration)]| {
+        let session = broker.session(Auto).await;
+        for (text, key, delay) in messages {
+            let mut message = Message::from_text(*text);
+            message.set_property(REPLACE_KEY, *key).unwrap();
+            let options = SendOptions::default().with_delivery_delay(*delay);
+            or_timeout(session.send(&queue("q"), &message, &options)).await.unwrap();
+        }
+    };
+    for shutdown in [Shutdown::Stop, Shutdown::Kill] {
+        let (mut env, q, now) = (TestEnv::simulated(), queue("q"), Duration::ZERO);
+        env.config.memory_limit = 64 * 1024;
+        let broker = env.start();
+        let session = broker.session(Transacted).await;
+        for _ in 0..OTHERS {
+            send_text(&session, &q, "other").await;
+            schedule(&session, &q, "tomorrow", &Schedule::after(1_440 * MINUTE)).await;
+        }
+        session.commit().await.unwrap();
+        send(&broker, &[("old", "a", now), ("old", "b", now), ("old", "c", MINUTE), ("old", "d", MINUTE)])
+            .await;
+        let broker = env.restart(broker, shutdown);
+        send(&broker, &[("a", "a", now), ("c", "c", now), ("b", "b", MINUTE), ("d", "d", 2 * MINUTE)]).await;
+        let broker = env.restart(broker, shutdown);
+        env.clock.advance(2 * MINUTE);
+        wait_until("only the other scheduled messages are left", || {
+            broker.broker.schedules() == [(q.clone(), OTHERS)]
+        })
+        .await;
+        let mut texts: Vec<_> = broker.drain(&q).await.into_iter().map(|delivery| delivery.text).collect();
+        assert_eq!(texts.split_off(OTHERS as usize), ["a", "c", "b", "d"]);
         broker.stop();
     }
 }

@@ -43,7 +43,9 @@ impl Machine {
     /// Applies the replace keys that a queue has just learned across it and its queue of scheduled messages. `key` can
     /// be either of the two.
     fn compare_with_scheduled(&mut self, key: QueueKey) {
-        let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else { return };
+        let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else {
+            return;
+        };
         let arrivals = index.take_new_replace_keys();
         if arrivals.is_empty() {
             return;

@@ -24,7 +24,6 @@ use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
 
-pub(crate) use last_values::set_send_order;
 pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
 pub(crate) use backlog::Backlog;
@@ -33,6 +32,7 @@ pub use browsed::BrowsedMessage;
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use entry::{Entry, EntryState, Failure, Outgoing};
 pub(crate) use job_ids::JobIds;
+pub(crate) use last_values::set_send_order;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 

@@ -18,8 +18,16 @@ use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistr
 /// The name of a gauge, its description and the function that reads its value.
 type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
 
-/// A destination, and the name of a subscription to it.
-type SubscriptionLabels = (Destination, Arc<str>);
+/// The name and the description of a gauge.
+type LagMetric = (&'static str, &'static str);
+
+/// A gauge, a destination, and the name of a subscription to it.
+type LagSeries = (LagMetric, Destination, Arc<str>);
+
+const LAG_MESSAGES: LagMetric =
+    ("corriere_consumer_lag_messages", "Messages that wait at the broker for a consumer.");
+const LAG_SECONDS: LagMetric =
+    ("corriere_consumer_lag_seconds", "Age of the oldest message that waits at the broker for a consumer.");
 
 const LISTENER_GAUGES: &[ListenerGauge] = &[
     ("corriere_listener_receiving", "Whether the listener is active.", |status| is_receiving(status).into()),
@@ -33,7 +41,7 @@ pub(super) struct Sampler {
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
     /// The latest lag of each subscription, or `None` if it has no consumer any more.
-    lags: Mutex<HashMap<SubscriptionLabels, Option<u64>>>,
+    lags: Mutex<HashMap<LagSeries, Option<f64>>>,
 }
 
 impl Sampler {
@@ -54,19 +62,24 @@ impl Sampler {
     }
 
     fn sample_lags(&self) {
-        const NAME: &str = "corriere_consumer_lag_messages";
         let mut lags = self.lags.lock();
         lags.retain(|_, lag| lag.take().is_some());
+        let mut record = |series: LagSeries, value: f64| {
+            let lag = lags.entry(series).or_default();
+            *lag = Some(value.max(lag.unwrap_or(0.0)));
+        };
         for (destination, subscription, messages) in LagGauge::all() {
-            let lag = lags.entry((destination, subscription)).or_default();
-            *lag = Some(messages).max(*lag);
+            record((LAG_MESSAGES, destination, subscription), messages as f64);
         }
-        for ((destination, subscription), lag) in &*lags {
-            describe_gauge!(NAME, "Messages that wait at the broker for a consumer.");
+        for (destination, subscription, age) in LagGauge::all_ages() {
+            record((LAG_SECONDS, destination, subscription), age.as_secs_f64());
+        }
+        for (&((name, description), ref destination, ref subscription), lag) in &*lags {
+            describe_gauge!(name, description);
             let labels =
                 [("destination", destination.to_string()), ("subscription", String::from(&**subscription))];
             // A recorder cannot remove a series, and zero would claim that a stopped listener has caught up.
-            gauge!(NAME, &labels).set(lag.map_or(f64::NAN, |messages| messages as f64));
+            gauge!(name, &labels).set(lag.unwrap_or(f64::NAN));
         }
     }
 

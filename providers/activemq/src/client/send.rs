@@ -28,7 +28,8 @@ impl State {
             convert_delivery_time(&mut message)?;
         }
         // A bridge must be able to pass on whatever its own broker has accepted.
-        if !self.peer.dialect.has_replace_keys() && !message.is_bridged() && message.replace_key()?.is_some() {
+        if !self.peer.dialect.has_replace_keys() && !message.is_bridged() && message.replace_key()?.is_some()
+        {
             return Err(ProviderError::Unsupported(Capability::ReplaceKeys));
         }
         let producer_id = match self.producers.get(&producer) {

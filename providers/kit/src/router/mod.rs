@@ -1,22 +1,25 @@
 //! Processes a connection's commands in submission order. The router executes each command itself, or
 //! forwards it to the publisher or to the task that consumes the queue (see the `source` module).
 
+mod browsers;
 mod subscriptions;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::TransactionId;
 use corriere_core::provider::{
     Ack, Capability, Command, Confirmation, Confirmer, ProviderError, Receipt, SubscriptionKind,
 };
+use corriere_core::{Destination, TransactionId};
 use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
+use self::browsers::Browsers;
 use self::subscriptions::Subscriptions;
+use crate::checks::invalid_destination;
 use crate::context::Context;
-use crate::driver::Link;
+use crate::driver::{Browser, Link};
 use crate::publisher::{Outgoing, Publisher};
 use crate::source::Source;
 
@@ -34,6 +37,7 @@ pub(crate) struct Router<L: Link> {
     link: Arc<L>,
     publisher: Arc<Publisher<L::Record>>,
     subscriptions: Subscriptions<L>,
+    browsers: Browsers,
     transactions: HashMap<TransactionId, Transaction<L::Record>>,
 }
 
@@ -58,6 +62,7 @@ impl<L: Link> Router<L> {
             link: Arc::clone(link),
             publisher: Arc::new(Publisher::start(context, link)),
             subscriptions: Subscriptions::new(context, link),
+            browsers: Browsers::default(),
             transactions: HashMap::new(),
         }
     }
@@ -72,7 +77,7 @@ impl<L: Link> Router<L> {
             };
             match request {
                 Some(Request::Send { message, timeout, confirmer }) => {
-                    self.publisher.publish(vec![message], timeout, false, |result| {
+                    self.publisher.publish(vec![message], Vec::new(), timeout, false, |result| {
                         confirmer.confirm(result.map(|()| Confirmation::Done));
                     });
                 }
@@ -107,6 +112,14 @@ impl<L: Link> Router<L> {
                 self.transactions.entry(transaction.clone()).or_default().acks.push(ack.clone());
                 Ok(())
             }
+            Command::GrantCredit { subscription, credit } if self.browsers.contains(subscription) => {
+                self.browsers.grant(subscription, credit);
+                Ok(())
+            }
+            Command::CloseSubscription { subscription, .. } if self.browsers.contains(subscription) => {
+                self.browsers.close(subscription);
+                Ok(())
+            }
             Command::Acknowledge(Ack { subscription, .. })
             | Command::CloseSubscription { subscription, .. }
             | Command::MarkDelivered { subscription, .. }
@@ -122,6 +135,7 @@ impl<L: Link> Router<L> {
                 }
             }
             Command::CloseSession { session } => {
+                self.browsers.close_session(session);
                 let sources = self.subscriptions.sources_of(session);
                 return submit_all(
                     sources.map(|source| (source, Command::CloseSession { session })).collect(),
@@ -152,7 +166,10 @@ impl<L: Link> Router<L> {
                 };
                 self.subscriptions.unsubscribe(&kind).await
             }
-            Command::Browse { .. } => Err(ProviderError::Unsupported(Capability::Browse)),
+            Command::Browse { subscription, session, destination, selector } => {
+                let browser = self.browse(&destination).await;
+                browser.map(|it| self.browsers.start(&self.context, subscription, session, it, selector))
+            }
             Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
             Command::Begin { .. } | Command::Recover => {
                 Err(ProviderError::Unsupported(Capability::DistributedTransactions))
@@ -165,23 +182,41 @@ impl<L: Link> Router<L> {
         confirmer.confirm(result.map(|()| Confirmation::Done));
     }
 
+    async fn browse(&mut self, queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {
+        let browser = self.link.browse(queue).await?;
+        if queue.is_topic() || !queue.is_physical() {
+            return Err(invalid_destination(queue, "only a single queue can be browsed"));
+        }
+        if queue.is_temporary() {
+            self.subscriptions.check_owner(queue)?;
+        }
+        Ok(browser)
+    }
+
     /// Publishes the transaction's messages, waits for their confirms and only then sends its acks. A failure
-    /// between these steps can duplicate messages but cannot lose them.
+    /// between these steps can duplicate messages but cannot lose them. With atomic commits, the batch includes the acks,
+    /// and the second step only updates the windows.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
         let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
-        let acks = acks
-            .into_iter()
-            .filter_map(|ack| {
-                Some((self.subscriptions.source(ack.subscription)?.clone(), Command::Acknowledge(ack)))
-            })
-            .collect();
+        let (mut commands, mut atomic_acks) = (Vec::new(), Vec::new());
+        for ack in acks {
+            let Some(source) = self.subscriptions.source(ack.subscription) else { continue };
+            if L::HAS_ATOMIC_COMMITS {
+                atomic_acks.push(source.encode_ack(ack.clone()));
+            }
+            commands.push((source.clone(), Command::Acknowledge(ack)));
+        }
         let broker = self.context.broker;
-        self.publisher.publish(sends, timeout, true, move |result| match result {
-            Ok(()) => submit_all(acks, confirmer),
+        self.publisher.publish(sends, atomic_acks, timeout, true, move |result| match result {
+            Ok(()) => submit_all(commands, confirmer),
             Err(error) if error.ends_connection() => confirmer.confirm(Err(error)),
             Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
                 transaction: id.to_string(),
-                reason: format!("{error}; {broker} may have accepted other messages of the transaction"),
+                reason: if L::HAS_ATOMIC_COMMITS {
+                    error.to_string()
+                } else {
+                    format!("{error}; {broker} may have accepted other messages of the transaction")
+                },
                 is_full: error.is_full(),
             })),
         });
@@ -202,7 +237,7 @@ impl<L: Link> Router<L> {
 }
 
 /// Submits each command to its source, and completes `confirmer` when all commands have taken effect.
-fn submit_all(commands: Vec<(Source, Command)>, confirmer: Confirmer) {
+fn submit_all<R: Send + 'static>(commands: Vec<(Source<R>, Command)>, confirmer: Confirmer) {
     let commands = match <[_; 1]>::try_from(commands) {
         Ok([(source, command)]) => return source.submit(command, confirmer),
         Err(commands) => commands,

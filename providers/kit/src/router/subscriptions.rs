@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Command, LagGauge, ProviderError, Receipt, Subscribe, SubscriptionKind};
+use corriere_core::redelivery::RetryScope;
 use corriere_core::{Destination, SessionId, SubscriptionId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -16,13 +17,13 @@ use crate::source::{Report, Source, SourceConfig, SourceKey};
 use crate::subscription::Subscription;
 use crate::window::Window;
 
-pub(super) struct Subscriptions<L> {
+pub(super) struct Subscriptions<L: Link> {
     context: Arc<Context>,
     link: Arc<L>,
     /// The consumers that are open or have unsettled messages.
-    routes: HashMap<SubscriptionId, Route>,
+    routes: HashMap<SubscriptionId, Route<L::Record>>,
     /// The running sources, each with the request that started it.
-    sources: HashMap<SourceKey, (Source, Subscribe)>,
+    sources: HashMap<SourceKey, (Source<L::Record>, Subscribe)>,
     /// The sources that are closing their receivers, each with the token that signals its end.
     stopping: HashMap<SourceKey, CancellationToken>,
     temporaries: HashSet<Destination>,
@@ -30,11 +31,11 @@ pub(super) struct Subscriptions<L> {
     reports: mpsc::UnboundedReceiver<Report>,
 }
 
-struct Route {
+struct Route<R> {
     session: SessionId,
     destination: Destination,
     key: SourceKey,
-    source: Source,
+    source: Source<R>,
     is_open: bool,
 }
 
@@ -58,7 +59,7 @@ impl<L: Link> Subscriptions<L> {
         &mut self,
         subscribe: &Subscribe,
         publisher: &Arc<Publisher<L::Record>>,
-    ) -> Result<Source, ProviderError> {
+    ) -> Result<Source<L::Record>, ProviderError> {
         let Subscribe { subscription, session, destination, kind, .. } = subscribe;
         self.check_client_id(kind)?;
         if destination.is_temporary() {
@@ -120,7 +121,7 @@ impl<L: Link> Subscriptions<L> {
         key: &SourceKey,
         subscribe: &Subscribe,
         publisher: &Arc<Publisher<L::Record>>,
-    ) -> Result<Source, ProviderError> {
+    ) -> Result<Source<L::Record>, ProviderError> {
         self.stop_and_wait(key).await;
         let subscription = Subscription {
             destination: subscribe.destination.clone(),
@@ -131,6 +132,11 @@ impl<L: Link> Subscriptions<L> {
                 .redelivery
                 .as_ref()
                 .is_some_and(|policy| policy.non_blocking == Some(true)),
+            is_ordered: subscribe.redelivery.as_ref().is_some_and(|policy| {
+                policy.scope == RetryScope::GroupOrConsumer && policy.non_blocking != Some(true)
+            }),
+            selector: subscribe.selector.clone(),
+            no_local: subscribe.no_local,
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
         };
         let receiver = self.link.subscribe(&subscription).await?;
@@ -167,11 +173,11 @@ impl<L: Link> Subscriptions<L> {
         self.routes.values().any(|route| route.key == *key)
     }
 
-    pub(super) fn source(&self, subscription: SubscriptionId) -> Option<&Source> {
+    pub(super) fn source(&self, subscription: SubscriptionId) -> Option<&Source<L::Record>> {
         self.routes.get(&subscription).map(|route| &route.source)
     }
 
-    pub(super) fn sources_of(&self, session: SessionId) -> impl Iterator<Item = Source> {
+    pub(super) fn sources_of(&self, session: SessionId) -> impl Iterator<Item = Source<L::Record>> {
         self.routes.values().filter(move |route| route.session == session).map(|route| route.source.clone())
     }
 
@@ -239,7 +245,7 @@ impl<L: Link> Subscriptions<L> {
         }
     }
 
-    fn check_owner(&self, temporary: &Destination) -> Result<(), ProviderError> {
+    pub(super) fn check_owner(&self, temporary: &Destination) -> Result<(), ProviderError> {
         if self.temporaries.contains(temporary) {
             Ok(())
         } else {

@@ -1,6 +1,6 @@
 //! The messages that no consumer holds, and the state of each ordering key.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::{replace, take};
 
 use corriere_core::SubscriptionId;
@@ -27,6 +27,14 @@ pub(crate) struct Entry<T> {
 }
 
 impl<T> Entry<T> {
+    /// Brings the counts of the message up to date, and returns it.
+    pub(super) fn updated(&mut self) -> &Incoming<T> {
+        self.incoming.is_redelivered = self.delivery_count() > 1;
+        self.incoming.failures = self.attempts.failures() - self.incoming.requeues;
+        self.incoming.has_failed_conversion = self.attempts.has_failed_conversion();
+        &self.incoming
+    }
+
     pub(super) fn delivery_count(&self) -> u32 {
         self.attempts.delivery_count().max(1 + u32::from(self.incoming.is_redelivered))
     }
@@ -68,6 +76,8 @@ pub(crate) struct Backlog<T> {
     pub(crate) new_dead_letters: Vec<u64>,
     /// The delayed messages that may wait at the broker instead.
     pub(crate) retries: Vec<(Instant, u64)>,
+    /// The delayed messages whose latest failure the receiver must store.
+    pub(crate) unrecorded: Vec<(Instant, u64)>,
 }
 
 impl<T> Backlog<T> {
@@ -82,13 +92,15 @@ impl<T> Backlog<T> {
             acks: Vec::new(),
             new_dead_letters: Vec::new(),
             retries: Vec::new(),
+            unrecorded: Vec::new(),
         }
     }
 
     pub(super) fn admit(&mut self, incoming: Incoming<T>) -> Entry<T> {
         self.arrivals += 1;
+        let failures = incoming.failures.saturating_add(incoming.requeues);
         Entry {
-            attempts: Attempts::new(incoming.failures.saturating_add(incoming.requeues)),
+            attempts: Attempts::resume(failures, incoming.has_failed_conversion, false),
             arrival: self.arrivals,
             bytes: incoming.message.size(),
             is_revoked: false,
@@ -169,16 +181,16 @@ impl<T> Backlog<T> {
 
     /// Makes the messages ready whose redelivery is due.
     pub(super) fn end_delays(&mut self, now: Instant) {
-        while let Some(next) = self.delayed.first_entry()
-            && next.key().0 <= now
+        while let Some((&(due, arrival), _)) = self.delayed.first_key_value()
+            && due <= now
         {
-            let entry = next.remove();
-            self.make_ready(entry);
+            self.end_delay(due, arrival);
         }
     }
 
     pub(super) fn end_delay(&mut self, due: Instant, arrival: u64) {
-        if let Some(entry) = self.delayed.remove(&(due, arrival)) {
+        if let Some(mut entry) = self.delayed.remove(&(due, arrival)) {
+            entry.incoming.retry_at = None;
             self.make_ready(entry);
         }
     }
@@ -189,6 +201,33 @@ impl<T> Backlog<T> {
 
     pub(crate) fn delayed_tag(&self, due: Instant, arrival: u64) -> Option<&T> {
         self.delayed.get(&(due, arrival)).map(|entry| &entry.incoming.tag)
+    }
+
+    /// Returns a delayed message with its current counts.
+    pub(crate) fn delayed_message(&mut self, due: Instant, arrival: u64) -> Option<&Incoming<T>> {
+        self.delayed.get_mut(&(due, arrival)).map(Entry::updated)
+    }
+
+    /// Removes the [`Self::retries`] that can wait at the broker now. Returns them, and the other messages with their keys.
+    pub(crate) fn take_postponed(&mut self, now: Instant) -> (Vec<Incoming<T>>, Vec<Incoming<T>>) {
+        let (mut postponed, mut keys) = (Vec::new(), HashSet::new());
+        for retry @ (due, _) in take(&mut self.retries) {
+            let Some(entry) = self.delayed.get(&retry) else { continue };
+            let key = entry.incoming.key;
+            // A message with the same key that a consumer still has could come back, and would then overtake this one.
+            if key.is_some_and(|key| self.keys.get(&key).is_some_and(|state| state.dispatched > 0)) {
+                self.retries.push(retry);
+            } else if due > now {
+                postponed.extend(self.delayed.remove(&retry));
+                keys.extend(key);
+            }
+        }
+        let mut followers = Vec::new();
+        if !keys.is_empty() {
+            followers =
+                self.extract_deliverable(|message| message.key.is_some_and(|key| keys.contains(&key)));
+        }
+        (self.give_back(postponed), self.give_back(followers))
     }
 
     pub(crate) fn forget_delayed(&mut self, due: Instant, arrival: u64) {
@@ -209,17 +248,17 @@ impl<T> Backlog<T> {
 
     /// Removes the waiting entries whose tags match. The caller must relocate them.
     pub(super) fn extract(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
-        let mut entries = self.extract_deliverable(&mut matches);
+        let mut entries = self.extract_deliverable(|message| matches(&message.tag));
         let rejected = self.rejected.extract_if(|_, (entry, _)| matches(&entry.incoming.tag));
         entries.extend(rejected.map(|(_, (entry, _))| entry));
         entries
     }
 
-    fn extract_deliverable(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Entry<T>> {
+    fn extract_deliverable(&mut self, mut matches: impl FnMut(&Incoming<T>) -> bool) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
-        let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming.tag));
+        let ready = self.ready.extract_if(.., |_, entry| matches(&entry.incoming));
         entries.extend(ready.map(|(_, entry)| entry));
-        let delayed = self.delayed.extract_if(.., |_, entry| matches(&entry.incoming.tag));
+        let delayed = self.delayed.extract_if(.., |_, entry| matches(&entry.incoming));
         entries.extend(delayed.map(|(_, entry)| entry));
         entries
     }
@@ -238,8 +277,8 @@ impl<T> Backlog<T> {
     }
 
     /// Removes the ready and the delayed messages whose tags match, and returns them with their current counts.
-    pub(super) fn withdraw(&mut self, matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
-        let entries = self.extract_deliverable(matches);
+    pub(super) fn withdraw(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
+        let entries = self.extract_deliverable(|message| matches(&message.tag));
         self.give_back(entries)
     }
 
@@ -247,8 +286,7 @@ impl<T> Backlog<T> {
         let mut messages = Vec::new();
         for entry in entries {
             let Some(mut entry) = self.relocate(entry, Place::Outside) else { continue };
-            entry.incoming.is_redelivered = entry.delivery_count() > 1;
-            entry.incoming.failures = entry.attempts.failures() - entry.incoming.requeues;
+            entry.updated();
             messages.push(entry.incoming);
         }
         messages
@@ -268,6 +306,12 @@ impl<T> Backlog<T> {
 
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
+    }
+
+    /// Returns `true` if there are ready messages, and all arrived after the delayed ones.
+    pub(super) fn has_spare(&self) -> bool {
+        let Some((first_ready, _)) = self.ready.first_key_value() else { return false };
+        self.delayed.keys().all(|(_, arrival)| arrival < first_ready)
     }
 
     /// Returns `true` if there are acks to send, or dead letters that are not confirmed.

@@ -111,7 +111,9 @@ impl<T> Consumer<T> {
 
     fn suspects(&self, entry: &Entry<T>) -> bool {
         let requeues = entry.incoming.requeues.saturating_sub(SUSPECT_MARGIN);
-        requeues > 0 && self.policy.is_exhausted(requeues)
+        let is_last_attempt = self.policy.is_exhausted(entry.attempts.failures().saturating_add(1));
+        (requeues > 0 && self.policy.is_exhausted(requeues))
+            || (entry.incoming.was_in_crash && is_last_attempt)
     }
 
     fn mark_delivered(&mut self, last: u64) {
@@ -214,6 +216,25 @@ impl<T> Window<T> {
         self.backlog.remove(consumer.delivered.remove(&number)?)
     }
 
+    /// Returns the tags of the deliveries that `ack` covers, without settling them.
+    pub(crate) fn covered_tags(&mut self, ack: &Ack) -> Vec<&T> {
+        let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return Vec::new() };
+        consumer.mark_delivered(ack.last);
+        consumer.delivered.range(ack.first..=ack.last).map(|(_, entry)| &entry.incoming.tag).collect()
+    }
+
+    /// Returns a message that the application is about to handle, with its current counts, if it is a redelivery.
+    pub(crate) fn starting_redelivery(
+        &mut self,
+        subscription: SubscriptionId,
+        number: u64,
+    ) -> Option<&Incoming<T>> {
+        let consumer = self.consumers.get_mut(&subscription)?;
+        consumer.mark_delivered(number);
+        let entry = consumer.delivered.get_mut(&number)?;
+        (entry.delivery_count() > 1).then(|| entry.updated())
+    }
+
     fn settle(&mut self, ack: &Ack, now: Instant) {
         let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
         consumer.mark_delivered(ack.last);
@@ -256,15 +277,24 @@ impl<T> Window<T> {
                     };
                     let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
                     let has_key = entry.incoming.key.is_some();
+                    // Such a delay belongs to this process, and another one may take the message at once.
+                    let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
+                    let may_wait_at_broker = if self.stores_attempts {
+                        entry.incoming.was_in_crash = false;
+                        entry.incoming.retry_at = (!is_throttle).then_some(due);
+                        self.backlog.unrecorded.push((due, entry.arrival));
+                        !is_throttle
+                    } else {
+                        consumer.policy.non_blocking
+                            && !has_key
+                            && matches!(outcome, FailureOutcome::Counted(_))
+                    };
                     if consumer.policy.blocks_consumer(cause.kind, has_key) {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
-                        if matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken) {
+                        if is_throttle {
                             consumer.throttled.push((due, entry.arrival));
                         }
-                    } else if consumer.policy.non_blocking
-                        && !has_key
-                        && matches!(outcome, FailureOutcome::Counted(_))
-                    {
+                    } else if may_wait_at_broker {
                         self.backlog.retries.push((due, entry.arrival));
                     }
                     self.backlog.delay(entry, due);
@@ -355,6 +385,15 @@ impl<T> Window<T> {
             let cause =
                 format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
             return self.backlog.reject(entry, Cause::failure(cause));
+        }
+        // The message has failed in another receiver, and this consumer inherits the rest of its delay.
+        if let Some(due) = entry.incoming.retry_at {
+            if consumer.policy.blocks_consumer(CauseKind::Failure, entry.incoming.key.is_some()) {
+                consumer.blocked_until = consumer.blocked_until.max(Some(due));
+            } else {
+                self.backlog.retries.push((due, entry.arrival));
+            }
+            return self.backlog.delay(entry, due);
         }
         let Some(entry) = self.backlog.hand_to(entry, subscription) else { return };
         consumer.granted = consumer.granted.saturating_sub(1);

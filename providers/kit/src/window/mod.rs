@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Dispatch, Subscribe};
 use corriere_core::{ConnectionId, Destination, Message, Selector, SubscriptionId};
+use tokio::time::Instant;
 
 use self::backlog::Backlog;
 use self::dispatcher::Consumer;
@@ -36,6 +37,14 @@ pub struct Incoming<T> {
     pub crashes: Option<u32>,
     /// Whether to flag the message as redelivered even if both counts are 0. Default: `false`.
     pub is_redelivered: bool,
+    /// Whether the message has used up its one free conversion failure. Default: `false`.
+    pub has_failed_conversion: bool,
+    /// Whether a process has died while it had the message, which has not failed otherwise since. Its last attempt then
+    /// runs alone, so that another message cannot cause that one to fail. Default: `false`.
+    pub was_in_crash: bool,
+    /// The end of the message's redelivery delay, for a receiver that [stores attempts](crate::Receiver::STORES_ATTEMPTS).
+    /// Default: none.
+    pub retry_at: Option<Instant>,
     /// The ordering key. Messages with the same key go to one consumer at a time, in the order of their arrival. They
     /// wait while one of them awaits redelivery or is being dead-lettered. Default: none.
     pub key: Option<u64>,
@@ -53,6 +62,9 @@ impl<T> Incoming<T> {
             requeues: 0,
             crashes: None,
             is_redelivered: false,
+            has_failed_conversion: false,
+            was_in_crash: false,
+            retry_at: None,
             key: None,
         }
     }
@@ -86,6 +98,8 @@ pub struct Window<T> {
     suspect: Option<(SubscriptionId, u64)>,
     /// The destination to name in the one warning that retries have filled the window.
     unreported_overflow: Option<Destination>,
+    /// Whether the receiver stores attempts.
+    pub(crate) stores_attempts: bool,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
@@ -103,6 +117,7 @@ impl<T> Window<T> {
             has_removed_suspect: false,
             suspect: None,
             unreported_overflow: Some(subscribe.destination.clone()),
+            stores_attempts: false,
             backlog: Backlog::new(),
             dispatched: Vec::new(),
         }
@@ -140,6 +155,24 @@ impl<T> Window<T> {
         } else {
             self.consumers.values().map(Consumer::room).sum()
         }
+    }
+
+    /// Returns how many more messages with one key a consumer can take at best.
+    #[must_use]
+    pub fn room_for_key(&self) -> usize {
+        self.consumers.values().map(Consumer::room).max().unwrap_or(0)
+    }
+
+    /// Returns the keys whose further messages would have to wait in the window, in no particular order.
+    pub fn busy_keys(&self) -> impl Iterator<Item = u64> {
+        self.backlog.keys.keys().copied().filter(|key| self.consumer_for(Some(*key)).is_none())
+    }
+
+    /// Returns `true` if messages wait for a consumer or for their key, and none that stays would overtake them if they
+    /// were released.
+    #[must_use]
+    pub fn has_spare_messages(&self) -> bool {
+        !self.is_held_up && self.backlog.has_spare()
     }
 
     /// Returns `true` if [`Self::room`] is not 0.

@@ -1,0 +1,70 @@
+//! Browses a queue.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Message};
+use corriere_provider_kit::Browser;
+use sqlx::Row;
+
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::instance::Instance;
+use crate::record::{IS_REDELIVERED, decode};
+
+const PAGE_MESSAGES: usize = 32;
+
+/// The ids that a queue had. An open cursor would hold a connection, and keep vacuum from its work.
+pub(crate) struct Snapshot {
+    instance: Arc<Instance>,
+    client: Arc<Client>,
+    ids: VecDeque<i64>,
+}
+
+impl Snapshot {
+    pub(crate) async fn take(
+        instance: Arc<Instance>,
+        client: Arc<Client>,
+        queue: &Destination,
+    ) -> Result<Self, ProviderError> {
+        let list = "SELECT ARRAY (SELECT id FROM corriere.queue_contents($1) WHERE state <> 'scheduled' \
+                    ORDER BY priority DESC, id)";
+        let row =
+            instance.database.fetch_one(instance.database.statement(list).bind(queue.to_string())).await;
+        let row = row.map_err(|failure| client.error(failure))?;
+        let ids: Vec<i64> = row.try_get(0).map_err(|error| client.error(error))?;
+        Ok(Self { instance, client, ids: ids.into() })
+    }
+
+    async fn read(&self, ids: Vec<i64>) -> Result<Vec<Message>, Failure> {
+        let database = &self.instance.database;
+        let statement =
+            database.statement("SELECT failures, flags, body FROM corriere.queue_read($1)").bind(ids);
+        let mut messages = Vec::new();
+        for row in database.fetch_all(statement).await? {
+            let (failures, flags): (i32, i16) = (row.try_get("failures")?, row.try_get("flags")?);
+            let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
+            // A consumer dead-letters a damaged message.
+            if let Some(message) = decode(&row.try_get::<Vec<u8>, _>("body")?.into()) {
+                messages.push(message.received(delivery_count));
+            }
+        }
+        Ok(messages)
+    }
+}
+
+#[async_trait]
+impl Browser for Snapshot {
+    async fn next_page(&mut self) -> Result<Vec<Message>, ProviderError> {
+        while !self.ids.is_empty() {
+            let ids = self.ids.drain(..self.ids.len().min(PAGE_MESSAGES)).collect();
+            let page = self.read(ids).await.map_err(|failure| self.client.error(failure))?;
+            if !page.is_empty() {
+                return Ok(page);
+            }
+        }
+        Ok(Vec::new())
+    }
+}

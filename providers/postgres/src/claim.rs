@@ -1,0 +1,73 @@
+//! The claimed rows of a connection.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere_core::MessageId;
+use parking_lot::Mutex;
+
+/// A row, and the token with which it may be settled.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub(crate) id: i64,
+    pub(crate) consumer: i64,
+    /// Whether a transaction has deleted the row, so that the acknowledgement has nothing to write.
+    is_deleted: AtomicBool,
+}
+
+impl Claim {
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn mark_deleted(&self) {
+        self.is_deleted.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The claims of one connection by message id, which is all that the application's transaction knows of a row.
+#[derive(Debug, Default)]
+pub(crate) struct Claims(Mutex<HashMap<MessageId, Vec<Arc<Claim>>>>);
+
+impl Claims {
+    pub(crate) fn add(
+        self: &Arc<Self>,
+        id: i64,
+        consumer: i64,
+        group: Option<i64>,
+        message: Option<MessageId>,
+    ) -> Tag {
+        let claim = Arc::new(Claim { id, consumer, is_deleted: AtomicBool::new(false) });
+        if let Some(message) = &message {
+            self.0.lock().entry(message.clone()).or_default().push(Arc::clone(&claim));
+        }
+        Tag { claim, group, message, claims: Arc::clone(self) }
+    }
+
+    /// Returns the claim on a message. Returns `None` also if the connection has two copies, as two subscriptions can.
+    pub(crate) fn find(&self, message: &MessageId) -> Option<Arc<Claim>> {
+        if let [claim] = self.0.lock().get(message)?.as_slice() { Some(Arc::clone(claim)) } else { None }
+    }
+}
+
+/// A claim that is listed for as long as the kit has its message.
+#[derive(Debug)]
+pub(crate) struct Tag {
+    pub(crate) claim: Arc<Claim>,
+    pub(crate) group: Option<i64>,
+    message: Option<MessageId>,
+    claims: Arc<Claims>,
+}
+
+impl Drop for Tag {
+    fn drop(&mut self) {
+        let Some(message) = self.message.take() else { return };
+        let mut claims = self.claims.0.lock();
+        let mut copies = claims.remove(&message).unwrap_or_default();
+        copies.retain(|claim| !Arc::ptr_eq(claim, &self.claim));
+        if !copies.is_empty() {
+            claims.insert(message, copies);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Classifies the errors of the database.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use thiserror::Error;
+
+/// The broker's name in errors and logs.
+pub(crate) const NAME: &str = "PostgreSQL";
+
+/// The SQLSTATE with which our functions report that a lease has ended.
+const LEASE_ENDED: &str = "CQ001";
+const READ_ONLY: &str = "25006";
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+#[derive(Debug, Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Sql(#[from] sqlx::Error),
+    #[error("the database did not answer within {0:?}")]
+    Timeout(Duration),
+    #[error("the database accepts only read-only sessions")]
+    ReadOnly,
+    /// The database is not one that the provider can use.
+    #[error("{0}")]
+    Unusable(String),
+    #[error(transparent)]
+    Login(ProviderError),
+}
+
+impl Failure {
+    fn code(&self) -> Option<Cow<'_, str>> {
+        if let Self::Sql(sqlx::Error::Database(error)) = self { error.code() } else { None }
+    }
+
+    fn has_code(&self, prefixes: &[&str]) -> bool {
+        self.code().is_some_and(|code| prefixes.iter().any(|prefix| code.starts_with(prefix)))
+    }
+
+    /// Returns whether the session is of no further use, and the outcome of the statement unknown.
+    pub(crate) fn ends_session(&self) -> bool {
+        // The classes are those of connections, logins, missing databases and schemas, and shutdowns. 53300 is "too
+        // many connections".
+        self.code().is_none() || self.has_code(&["08", "28", "3D", "3F", "57P", "53300", READ_ONLY])
+    }
+
+    /// Returns whether the client must connect again. No message is at fault.
+    pub(crate) fn is_outage(&self) -> bool {
+        // The other two codes mean that a table or a function has been dropped.
+        self.ends_session() || self.has_code(&[LEASE_ENDED, "42P01", "42883"])
+    }
+
+    /// Returns whether the statement was rolled back to resolve a deadlock.
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.has_code(&["40001", "40P01"])
+    }
+
+    /// Returns whether the statement was rolled back for lack of space or time, so that it may succeed later.
+    pub(crate) fn is_back_pressure(&self) -> bool {
+        self.is_conflict() || self.has_code(&["53", "55P03", "57014"])
+    }
+
+    pub(crate) fn is_denied(&self) -> bool {
+        self.has_code(&["28", INSUFFICIENT_PRIVILEGE])
+    }
+
+    /// Converts the failure of an attempt to connect to `url`.
+    pub(crate) fn into_connect_error(self, url: &str) -> ProviderError {
+        match self {
+            Self::Login(error) => error,
+            _ if self.is_denied() => ProviderError::Security { reason: format!("`{url}`: {self}") },
+            _ => ProviderError::Unreachable { url: url.to_owned(), reason: self.to_string() },
+        }
+    }
+}
+
+/// Creates the error for a request that can never succeed.
+pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
+    ProviderError::Remote { exception: NAME.to_owned(), reason: reason.into() }
+}

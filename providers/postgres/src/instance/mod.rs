@@ -1,0 +1,229 @@
+//! What all connections of a process to one database share, so that its load does not grow with their number.
+
+mod announcer;
+mod upkeep;
+mod watch;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Weak};
+
+use corriere_core::provider::{ConnectOptions, ProviderError};
+use corriere_core::{ConnectionId, Destination, DiscardReason};
+use corriere_provider_kit::Context;
+use parking_lot::Mutex;
+use sqlx::Row;
+use tokio::runtime::{Handle, Id};
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+
+use self::announcer::Announcements;
+pub(crate) use self::watch::Watch;
+use crate::client::Client;
+use crate::database::{Database, within};
+use crate::failure::Failure;
+use crate::migrations::migrate;
+use crate::record::{millis, report_discarded};
+use crate::settings::Settings;
+
+static INSTANCES: Mutex<Vec<Weak<Instance>>> = Mutex::new(Vec::new());
+
+pub(crate) struct Instance {
+    pub(crate) database: Database,
+    /// Sockets and tasks end with their runtime, so each runtime has its own instance.
+    runtime: Id,
+    /// A random number that tells this instance from all others. Never 0.
+    process: i64,
+    /// Whether the schema has been checked since the last outage.
+    is_migrated: AtomicBool,
+    migrating: AsyncMutex<()>,
+    clients: Mutex<Clients>,
+    watches: Mutex<Vec<Weak<Watch>>>,
+    /// No transaction can still commit a message whose id is at most this.
+    final_id: AtomicI64,
+    announcements: Mutex<Announcements>,
+    poll_requested: Notify,
+    /// Signals that the session for `LISTEN` may be broken.
+    outage: Notify,
+}
+
+#[derive(Default)]
+struct Clients {
+    /// A client stays here after its connection has ended, until the database knows that.
+    all: Vec<Arc<Client>>,
+    has_upkeep: bool,
+}
+
+impl Instance {
+    /// Returns the instance for a database and a login. Must be called in a runtime.
+    pub(crate) fn shared(settings: &Arc<Settings>, login: &ConnectOptions) -> Arc<Self> {
+        let mut instances = INSTANCES.lock();
+        instances.retain(|instance| instance.strong_count() > 0);
+        let mut known = instances.iter().filter_map(Weak::upgrade);
+        if let Some(instance) =
+            known.find(|it| it.is_in_this_runtime() && it.database.is_for(settings, login))
+        {
+            return instance;
+        }
+        let instance = Arc::new(Self {
+            database: Database::new(Arc::clone(settings), login.clone()),
+            runtime: Handle::current().id(),
+            process: RandomState::new().hash_one(ConnectionId::unique()).cast_signed() | 1,
+            is_migrated: AtomicBool::new(false),
+            migrating: AsyncMutex::new(()),
+            clients: Mutex::default(),
+            watches: Mutex::default(),
+            final_id: AtomicI64::new(0),
+            announcements: Mutex::default(),
+            poll_requested: Notify::new(),
+            outage: Notify::new(),
+        });
+        instances.push(Arc::downgrade(&instance));
+        instance
+    }
+
+    pub(crate) fn is_in_this_runtime(&self) -> bool {
+        self.runtime == Handle::current().id()
+    }
+
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.database.settings
+    }
+
+    pub(crate) fn final_id(&self) -> i64 {
+        self.final_id.load(Ordering::Acquire)
+    }
+
+    pub(crate) async fn migrate(&self) -> Result<(), Failure> {
+        let _turn = self.migrating.lock().await;
+        if !self.is_migrated.load(Ordering::Relaxed) {
+            let mut connection = within(self.settings().lease, self.database.connect()).await?;
+            // This may wait for the migration of another process.
+            within(10 * self.settings().lease, migrate(&mut connection, self.settings())).await?;
+            self.database.release(connection);
+            self.is_migrated.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Registers a connection in the database, and renews its lease from now on.
+    pub(crate) async fn open_client(
+        self: &Arc<Self>,
+        context: Arc<Context>,
+    ) -> Result<Arc<Client>, ProviderError> {
+        let (url, client_id) = (&self.settings().url, context.options().client_id.clone());
+        self.migrate().await.map_err(|failure| failure.into_connect_error(url))?;
+        let inserted = within(self.settings().lease, self.insert_client(client_id.as_deref())).await;
+        let inserted = inserted.map_err(|failure| {
+            self.note_outage();
+            failure.into_connect_error(url)
+        });
+        let Some(id) = inserted? else {
+            let holder =
+                format!("another connection, or one that died less than {:?} ago", self.settings().lease);
+            return Err(ProviderError::ClientIdInUse {
+                client_id: client_id.unwrap_or_default().to_string(),
+                holder,
+            });
+        };
+        let client = Arc::new(Client { id, context, claims: Arc::default() });
+        let mut clients = self.clients.lock();
+        clients.all.push(Arc::clone(&client));
+        if !std::mem::replace(&mut clients.has_upkeep, true) {
+            tokio::spawn(Arc::clone(self).keep_up());
+        }
+        Ok(client)
+    }
+
+    /// Returns `None` if the client id is in use.
+    async fn insert_client(self: &Arc<Self>, client_id: Option<&str>) -> Result<Option<i64>, Failure> {
+        // Otherwise the new connection would overtake the messages of the one that it replaces.
+        self.end_abandoned_clients().await?;
+        let insert = || {
+            let statement = self.database.statement("SELECT corriere.queue_open_client($1, $2, $3)");
+            statement.bind(self.process).bind(client_id).bind(millis(self.settings().lease))
+        };
+        let id: Option<i64> = self.database.fetch_one(insert()).await?.try_get(0)?;
+        if id.is_some() {
+            return Ok(id);
+        }
+        let lapsed = self.database.statement("SELECT corriere.queue_lapsed_clients()");
+        let lapsed: Vec<i64> = self.database.fetch_one(lapsed).await?.try_get(0)?;
+        self.end_lapsed_clients(lapsed).await?;
+        Ok(self.database.fetch_one(insert()).await?.try_get(0)?)
+    }
+
+    /// Returns the client of a connection that has not ended.
+    pub(crate) fn client_of(&self, connection: &ConnectionId) -> Option<Arc<Client>> {
+        let clients = self.clients.lock().all.clone();
+        clients
+            .into_iter()
+            .find(|it| it.context.options().connection == *connection && !it.context.has_ended())
+    }
+
+    /// Ends a client whose receivers have been closed.
+    pub(crate) async fn close_client(&self, id: i64) -> Result<(), Failure> {
+        // A renewal that does not find the row must not take that for a lapse.
+        self.forget_client(id);
+        self.end_client(id, true).await
+    }
+
+    fn forget_client(&self, id: i64) {
+        self.clients.lock().all.retain(|client| client.id != id);
+    }
+
+    /// Releases what the connections held that were lost or dropped, without waiting for their leases.
+    async fn end_abandoned_clients(self: &Arc<Self>) -> Result<(), Failure> {
+        let clients = self.clients.lock().all.clone();
+        for client in clients {
+            if client.context.has_ended() {
+                self.end_client(client.id, true).await?;
+                self.forget_client(client.id);
+                self.announce_returns();
+            }
+        }
+        Ok(())
+    }
+
+    async fn end_lapsed_clients(&self, ids: Vec<i64>) -> Result<(), Failure> {
+        for id in ids {
+            self.end_client(id, false).await?;
+        }
+        Ok(())
+    }
+
+    async fn end_client(&self, id: i64, is_own: bool) -> Result<(), Failure> {
+        let statement = self.database.statement("SELECT * FROM corriere.queue_end_client($1, $2)");
+        let row = self.database.fetch_one(statement.bind(id).bind(is_own)).await?;
+        report_discarded(DiscardReason::SubscriberClosed, "a topic", row.try_get("unsubscribed")?);
+        report_discarded(DiscardReason::TemporaryDeleted, "a temporary queue", row.try_get("temporary")?);
+        Ok(())
+    }
+
+    /// Forgets what may not hold for the server that answers next.
+    fn note_outage(&self) {
+        self.database.close_idle();
+        self.is_migrated.store(false, Ordering::Relaxed);
+        self.final_id.store(0, Ordering::Release);
+        self.outage.notify_waiters();
+    }
+
+    /// Wakes the receiver of `watch` whenever it may have work, until the watch is dropped.
+    pub(crate) fn add_watch(&self, watch: &Arc<Watch>) {
+        let mut watches = self.watches.lock();
+        watches.retain(|watch| watch.strong_count() > 0);
+        watches.push(Arc::downgrade(watch));
+    }
+
+    fn watches(&self) -> Vec<Arc<Watch>> {
+        self.watches.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Wakes this process's receivers of the messages that were sent to `destination`.
+    fn wake(&self, destination: &Destination) {
+        for watch in self.watches.lock().iter().filter_map(Weak::upgrade) {
+            if watch.destination.includes(destination) {
+                watch.wake();
+            }
+        }
+    }
+}

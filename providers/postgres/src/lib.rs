@@ -1,0 +1,85 @@
+//! The PostgreSQL provider for Corriere. It handles `postgres:` and `postgresql:` URLs.
+//!
+//! Applications enable the `postgres` feature of `corriere` instead of calling this crate. The chapter "Operating queues
+//! in PostgreSQL" of the user guide describes the behaviour.
+//!
+//! All queues share one table, and the rules are the SQL functions in `migrations`. Start reading there. The Rust side
+//! decides when to call them:
+//!
+//! - A `link` is one provider connection. It is a row with a lease, not a database connection.
+//! - Its `writer` commits sends in groups, and each `receiver` settles and claims in one round trip.
+//! - The links of a process share an `instance`, which has the database connections, renews the leases and polls.
+//! - [`Queues`] lets the application send and acknowledge in its own transactions.
+
+mod browser;
+mod claim;
+mod client;
+mod database;
+mod failure;
+mod instance;
+mod link;
+mod migrations;
+mod queues;
+mod receiver;
+mod record;
+mod scheduler;
+mod settings;
+mod writer;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::{Destination, Message};
+use corriere_provider_kit::{Context, Driver, register_driver};
+
+use self::instance::Instance;
+use self::link::PostgresLink;
+pub use self::migrations::migrations;
+pub use self::queues::{Connection, QueueError, Queues, Settled};
+use self::record::Outgoing;
+pub use self::settings::DEFAULT_SCHEMA;
+use self::settings::{SCHEMES, Settings};
+
+register_driver!(SCHEMES[0], |address| Settings::of(address).map(PostgresDriver));
+register_driver!(SCHEMES[1], |address| Settings::of(address).map(PostgresDriver));
+
+#[derive(Debug)]
+struct PostgresDriver(Arc<Settings>);
+
+#[async_trait]
+impl Driver for PostgresDriver {
+    type Link = PostgresLink;
+
+    const NAME: &'static str = failure::NAME;
+
+    const CAPABILITIES: &'static [Capability] = &[
+        Capability::Authentication,
+        Capability::Browse,
+        Capability::DurableAcknowledge,
+        Capability::DurableSubscriptions,
+        Capability::ExclusiveConsumers,
+        Capability::MessageGroups,
+        Capability::ReplaceKeys,
+        Capability::Scheduling,
+        Capability::Selectors,
+        Capability::SharedSubscriptions,
+        Capability::TemporaryDestinations,
+        Capability::Wildcards,
+    ];
+
+    const PREFETCH: Option<u32> = None;
+
+    fn check_message(
+        &self,
+        to: &Destination,
+        message: &Message,
+        _spare_bytes: usize,
+    ) -> Result<(), ProviderError> {
+        Outgoing::check(to, message)
+    }
+
+    async fn connect(&self, context: Arc<Context>) -> Result<PostgresLink, ProviderError> {
+        PostgresLink::open(Instance::shared(&self.0, context.options()), context).await
+    }
+}

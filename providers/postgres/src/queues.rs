@@ -1,0 +1,223 @@
+//! Sends and acknowledges in the application's own transaction.
+
+use std::fmt;
+use std::sync::Arc;
+
+use corriere_core::provider::{ConnectOptions, Provider, ProviderError};
+use corriere_core::{ConnectionFactory, Delivery, Message};
+use parking_lot::Mutex;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Any, AnyConnection, PgConnection, Postgres};
+use thiserror::Error;
+
+use crate::claim::Claim;
+use crate::failure::rejected;
+use crate::instance::Instance;
+use crate::record::{Outgoing, report};
+use crate::settings::{SCHEMES, Settings};
+
+const SEND: &str = "SELECT corriere.queue_send($1, $2, $3, $4, $5, $6, $7, $8), pg_current_xact_id()::text::bigint, \
+                    CASE WHEN $9 <> '' THEN pg_notify('corriere', $9)::text ELSE '' END";
+
+/// A connection of the application that has an open transaction.
+#[derive(Debug)]
+pub enum Connection<'a> {
+    /// A connection of the PostgreSQL driver.
+    Postgres(&'a mut PgConnection),
+    /// A connection of the generic driver, to PostgreSQL.
+    Any(&'a mut AnyConnection),
+}
+
+impl<'a> From<&'a mut PgConnection> for Connection<'a> {
+    fn from(connection: &'a mut PgConnection) -> Self {
+        Self::Postgres(connection)
+    }
+}
+
+impl<'a> From<&'a mut AnyConnection> for Connection<'a> {
+    fn from(connection: &'a mut AnyConnection) -> Self {
+        Self::Any(connection)
+    }
+}
+
+/// Runs a query for one row on either kind of connection. The generic driver binds only scalars, and no typed null.
+macro_rules! fetch_one {
+    ($connection:expr, $row:ty, $sql:expr, [$($argument:expr),*]) => {
+        match $connection {
+            Connection::Postgres(connection) => {
+                sqlx::query_as::<Postgres, $row>($sql)$(.bind($argument))*.fetch_one(&mut **connection).await
+            }
+            Connection::Any(connection) => {
+                sqlx::query_as::<Any, $row>($sql)$(.bind($argument))*.fetch_one(&mut **connection).await
+            }
+        }
+    };
+}
+
+/// The reason why an operation in the application's transaction has failed.
+#[derive(Debug, Error)]
+pub enum QueueError {
+    /// The message is invalid. No statement has run, so the transaction can continue.
+    #[error(transparent)]
+    Rejected(#[from] ProviderError),
+    /// Another consumer may have the message by now, so the transaction must be rolled back.
+    #[error("the lease on the message has ended")]
+    LeaseLost,
+    /// A statement has failed.
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
+}
+
+/// The queues of a connection factory, for use in the application's transactions. Cloning is cheap.
+///
+/// If a call fails with [`QueueError::Database`] or is cancelled, roll the transaction back.
+#[derive(Clone)]
+pub struct Queues(Arc<Shared>);
+
+struct Shared {
+    provider: Arc<dyn Provider>,
+    settings: Arc<Settings>,
+    login: ConnectOptions,
+    /// Set at the first use, because there may be no runtime before.
+    instance: Mutex<Option<Arc<Instance>>>,
+}
+
+impl Queues {
+    /// Returns the queues of `factory`, or `None` if it has another provider or an invalid URL. Does not connect.
+    #[must_use]
+    pub fn of(factory: &ConnectionFactory) -> Option<Self> {
+        let (scheme, address) = factory.provider_address();
+        if !SCHEMES.contains(&scheme) {
+            return None;
+        }
+        Some(Self(Arc::new(Shared {
+            provider: factory.provider().ok()?,
+            settings: Settings::of(&address).ok()?,
+            login: factory.connect_options(),
+            instance: Mutex::default(),
+        })))
+    }
+
+    /// Returns whether `database` names the same server, database and user as the queues' URL.
+    #[must_use]
+    pub fn is_in(&self, database: &PgConnectOptions) -> bool {
+        let own = &self.0.settings.options;
+        let user = self.0.login.user.as_deref().unwrap_or(own.get_username());
+        (own.get_host(), own.get_port(), own.get_socket())
+            == (database.get_host(), database.get_port(), database.get_socket())
+            && (own.get_database(), user) == (database.get_database(), database.get_username())
+    }
+
+    /// Returns the name of the schema that has the queues.
+    #[must_use]
+    pub fn schema(&self) -> &str {
+        &self.0.settings.schema
+    }
+
+    /// Creates or upgrades the queues' tables, as connecting does. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the database is unreachable or read-only, the tables are newer than this program, or they are missing and
+    /// the user may not create them.
+    pub async fn migrate(&self) -> Result<(), ProviderError> {
+        self.instance().migrate().await.map_err(|failure| failure.into_connect_error(&self.0.settings.url))
+    }
+
+    /// Inserts `message`, whose headers are set, with one statement. Its consumers wake soon after the commit.
+    ///
+    /// # Errors
+    /// Fails if the provider does not accept the message, or the statement fails.
+    pub async fn send(&self, mut connection: Connection<'_>, message: &Message) -> Result<(), QueueError> {
+        let to = message
+            .headers()
+            .destination
+            .as_ref()
+            .ok_or_else(|| rejected("the message has no destination"))?;
+        self.0.provider.check_send(message)?;
+        let Outgoing { body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id, .. } =
+            Outgoing::encode(to, message)?;
+        let instance = self.instance();
+        let notification = instance.notification_to_carry(to);
+        let is_announced = notification.is_some();
+        let (sql, notification) = (self.0.settings.sql(SEND), notification.unwrap_or_default());
+        let (outcome, transaction, _) = fetch_one!(
+            &mut connection,
+            (String, i64, String),
+            sql,
+            [
+                to.to_string(),
+                body,
+                priority,
+                group_key,
+                replace_key,
+                duplicate_id,
+                delay_ms,
+                job_id,
+                notification
+            ]
+        )?;
+        if !is_announced {
+            instance.announce_after(to, transaction);
+        }
+        // A transaction does not fail because nobody waits for its reply any more.
+        _ = report(to, &outcome);
+        Ok(())
+    }
+
+    /// Deletes the messages of `deliveries`, provided that this process still has their lease. Call it just before the
+    /// commit, because nobody can take the messages over while their rows are locked.
+    ///
+    /// The deliveries must still be acknowledged afterwards. That also deletes the rare message that this method cannot
+    /// tell from another copy on the same connection.
+    ///
+    /// # Errors
+    /// Returns [`QueueError::LeaseLost`], or fails if a statement fails.
+    pub async fn settle(
+        &self,
+        mut connection: Connection<'_>,
+        deliveries: &[Delivery],
+    ) -> Result<Settled, QueueError> {
+        let (instance, mut claims) = (self.instance(), Vec::new());
+        for delivery in deliveries {
+            let client =
+                instance.client_of(delivery.session().connection().id()).ok_or(QueueError::LeaseLost)?;
+            let claim = delivery.headers().message_id.as_ref().and_then(|id| client.claims.find(id));
+            let Some(claim) = claim else { continue };
+            let sql = self.0.settings.sql("SELECT corriere.queue_acknowledge($1, $2)");
+            let (is_deleted,) = fetch_one!(&mut connection, (bool,), sql, [claim.id, claim.consumer])?;
+            if !is_deleted {
+                // The connection must not go on with messages that it no longer has.
+                client.context.fail("its lease on a message has ended");
+                return Err(QueueError::LeaseLost);
+            }
+            claims.push(claim);
+        }
+        Ok(Settled(claims))
+    }
+
+    fn instance(&self) -> Arc<Instance> {
+        let mut instance = self.0.instance.lock();
+        instance.take_if(|instance| !instance.is_in_this_runtime());
+        Arc::clone(instance.get_or_insert_with(|| Instance::shared(&self.0.settings, &self.0.login)))
+    }
+}
+
+impl fmt::Debug for Queues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Queues").field(&self.0.settings).finish()
+    }
+}
+
+/// The messages that an open transaction has deleted.
+#[derive(Debug)]
+#[must_use = "call `committed` after the commit"]
+pub struct Settled(Vec<Arc<Claim>>);
+
+impl Settled {
+    /// Records that the transaction has committed, so that acknowledging the messages writes nothing.
+    pub fn committed(self) {
+        for claim in self.0 {
+            claim.mark_deleted();
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Consumes one queue or subscription.
+//!
+//! The receiver collects what the kit tells it. In `adjust`, one *exchange* stores all of that and claims more messages.
+//! The handlers work on their prefetched messages meanwhile, so batches grow with the load and no timer delays them.
+
+use std::collections::{HashMap, HashSet};
+use std::mem::{replace, take};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use corriere_core::provider::{Cause, ProviderError};
+use corriere_core::{DiscardReason, Message};
+use corriere_provider_kit::{Incoming, Receiver, Subscription, Window};
+use sqlx::Row;
+use sqlx::postgres::PgRow;
+use tokio::time::{Instant, sleep_until};
+
+use crate::claim::Tag;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::instance::{Instance, Watch};
+use crate::record::{
+    HAS_FAILED_CONVERSION, IS_REDELIVERED, IS_RUNNING, WAS_IN_CRASH, decode, duration, millis,
+    report_discarded,
+};
+
+const MAX_CLAIM_MESSAGES: usize = 1_000;
+/// The limit for one group in a claim if there are several workers, because only one of them can work on it.
+const MAX_GROUP_MESSAGES: usize = 32;
+/// The time until a delay is looked at again that is over, but whose row another transaction has locked.
+const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(crate) struct PostgresReceiver {
+    instance: Arc<Instance>,
+    client: Arc<Client>,
+    watch: Arc<Watch>,
+    /// The row in `queue_consumers`.
+    consumer: i64,
+    is_exclusive: bool,
+    pending: Pending,
+    /// The groups of which the last exchange has not wanted all messages.
+    busy_groups: HashSet<i64>,
+    /// The cursor: a claim skips the ids below it, and with them the dead rows that vacuum has not removed.
+    floor_id: i64,
+    /// Whether the receiver has met a group, and therefore takes turns with the queue's other receivers.
+    has_groups: bool,
+    /// Whether a claim may find a message.
+    has_more: bool,
+    /// The end of the queue's next delay.
+    next_due: Option<Instant>,
+}
+
+/// What the next exchange must store.
+#[derive(Default)]
+struct Pending {
+    consumed: Vec<i64>,
+    changes: HashMap<i64, Change>,
+    /// The groups that may have parked messages which can continue now.
+    freed_groups: HashSet<i64>,
+}
+
+/// The new state of a row.
+struct Change {
+    state: &'static str,
+    failures: u32,
+    flags: i16,
+    retry_at: Option<Instant>,
+}
+
+/// How many messages an exchange may claim.
+#[derive(Default)]
+struct Demand {
+    messages: usize,
+    per_group: usize,
+    busy_groups: HashSet<i64>,
+}
+
+impl Demand {
+    fn of(window: &Window<Tag>) -> Self {
+        let messages = window.room().min(MAX_CLAIM_MESSAGES);
+        let limit = if window.has_competing_consumers() { MAX_GROUP_MESSAGES } else { MAX_CLAIM_MESSAGES };
+        let busy_groups = window.busy_keys().map(u64::cast_signed).collect();
+        Self { messages, per_group: window.room_for_key().min(limit), busy_groups }
+    }
+}
+
+impl PostgresReceiver {
+    pub(crate) fn new(
+        instance: Arc<Instance>,
+        client: Arc<Client>,
+        consumer: i64,
+        queue: String,
+        subscription: &Subscription,
+    ) -> Self {
+        let watch = Arc::new(Watch::new(subscription.destination.clone(), queue, subscription.lag.clone()));
+        instance.add_watch(&watch);
+        Self {
+            instance,
+            client,
+            watch,
+            consumer,
+            is_exclusive: subscription.is_exclusive,
+            pending: Pending::default(),
+            busy_groups: HashSet::new(),
+            floor_id: 0,
+            has_groups: false,
+            has_more: true,
+            next_due: None,
+        }
+    }
+
+    fn change(&mut self, message: &Incoming<Tag>, state: &'static str, is_running: bool) {
+        let mut flags = 0;
+        for (flag, is_set) in [
+            (IS_REDELIVERED, message.is_redelivered),
+            (HAS_FAILED_CONVERSION, message.has_failed_conversion),
+            (WAS_IN_CRASH, message.was_in_crash),
+            (IS_RUNNING, is_running),
+        ] {
+            if is_set {
+                flags |= flag;
+            }
+        }
+        let change = Change { state, failures: message.failures, flags, retry_at: message.retry_at };
+        self.pending.changes.insert(message.tag.claim.id, change);
+    }
+
+    fn release_all(&mut self, messages: Vec<Incoming<Tag>>) {
+        for message in messages {
+            self.change(&message, "ready", false);
+            self.pending.freed_groups.extend(message.tag.group);
+        }
+    }
+
+    fn should_claim(&self, window: &Window<Tag>) -> bool {
+        window.has_demand() && (self.has_more || self.has_freed_group(window))
+    }
+
+    fn has_pending(&self) -> bool {
+        let Pending { consumed, changes, freed_groups } = &self.pending;
+        !consumed.is_empty() || !changes.is_empty() || !freed_groups.is_empty()
+    }
+
+    async fn exchange_for(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        let demand = Demand::of(window);
+        let per_group = demand.per_group;
+        let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
+        let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
+        let mut counts = HashMap::<i64, usize>::new();
+        for group in groups.into_iter().flatten() {
+            let count = counts.entry(group).or_default();
+            *count += 1;
+            if *count == per_group {
+                self.busy_groups.insert(group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a consumer has room for a group again. A transaction can get that without settling anything.
+    fn has_freed_group(&self, window: &Window<Tag>) -> bool {
+        window.busy_keys().filter(|key| self.busy_groups.contains(&key.cast_signed())).count()
+            < self.busy_groups.len()
+    }
+
+    /// Stores what is pending, and returns the claimed rows.
+    async fn exchange(&mut self, demand: Demand) -> Result<PgRow, Failure> {
+        let Pending { consumed, changes, mut freed_groups } = take(&mut self.pending);
+        // A busy group would only be parked again. It continues as soon as it is no longer busy.
+        freed_groups.extend(replace(&mut self.busy_groups, demand.busy_groups));
+        freed_groups.retain(|group| !self.busy_groups.contains(group));
+        let now = Instant::now();
+        let (ids, changes): (Vec<i64>, Vec<Change>) = changes.into_iter().unzip();
+        let delay = |change: &Change| change.retry_at.map(|due| millis(due.saturating_duration_since(now)));
+        // Read before the claim, which therefore sees every message up to this id.
+        let final_id = self.instance.final_id();
+        let database = &self.instance.database;
+        let statement = database
+            .statement(
+                "CALL corriere.queue_exchange($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)",
+            )
+            .bind(&self.watch.queue)
+            .bind(self.consumer)
+            .bind(consumed)
+            .bind(ids)
+            .bind(Vec::from_iter(changes.iter().map(|change| change.state)))
+            .bind(Vec::from_iter(
+                changes.iter().map(|change| i32::try_from(change.failures).unwrap_or(i32::MAX)),
+            ))
+            .bind(Vec::from_iter(changes.iter().map(|change| change.flags)))
+            .bind(Vec::from_iter(changes.iter().map(delay)))
+            .bind(Vec::from_iter(freed_groups))
+            .bind(Vec::from_iter(self.busy_groups.iter().copied()))
+            .bind(demand.messages as i32)
+            .bind(demand.per_group.max(1) as i32)
+            .bind(self.floor_id.min(self.watch.take_lowest_id()))
+            .bind(self.has_groups);
+        let row = database.fetch_one(statement).await?;
+
+        self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
+        self.has_groups = row.try_get("has_groups")?;
+        self.has_more = row.try_get("has_more")?;
+        let next_delay: Option<i64> = row.try_get("next_delay_ms")?;
+        self.next_due = next_delay
+            .map(|delay| Instant::now() + if delay > 0 { duration(delay) } else { OVERDUE_INTERVAL });
+        report_discarded(DiscardReason::Superseded, &self.watch.destination, row.try_get("replaced")?);
+        Ok(row)
+    }
+
+    /// Returns the group of each message.
+    fn push_claimed(&self, row: &PgRow, window: &mut Window<Tag>) -> sqlx::Result<Vec<Option<i64>>> {
+        let ids: Vec<i64> = row.try_get::<Option<_>, _>("ids")?.unwrap_or_default();
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let groups: Vec<Option<i64>> = row.try_get("group_keys")?;
+        let failures: Vec<i32> = row.try_get("failure_counts")?;
+        let flags: Vec<i16> = row.try_get("flag_sets")?;
+        let delays: Vec<Option<i64>> = row.try_get("delays_ms")?;
+        let bodies: Vec<Vec<u8>> = row.try_get("bodies")?;
+        for (index, body) in bodies.into_iter().enumerate() {
+            let body = Bytes::from(body);
+            let decoded = decode(&body);
+            let is_damaged = decoded.is_none();
+            let message = decoded.unwrap_or_else(|| Message::from_bytes(body));
+            let message_id = message.headers().message_id.clone();
+            let tag = self.client.claims.add(ids[index], self.consumer, groups[index], message_id);
+            let mut incoming = Incoming::new(tag, message);
+            incoming.key = groups[index].map(i64::cast_unsigned);
+            incoming.failures = failures[index].unsigned_abs();
+            incoming.is_redelivered = flags[index] & IS_REDELIVERED != 0;
+            incoming.has_failed_conversion = flags[index] & HAS_FAILED_CONVERSION != 0;
+            incoming.was_in_crash = flags[index] & WAS_IN_CRASH != 0;
+            incoming.retry_at =
+                delays[index].filter(|delay| *delay > 0).map(|delay| Instant::now() + duration(delay));
+            if is_damaged {
+                window.dead_letter(incoming, Cause::failure("the stored message cannot be decoded"));
+            } else {
+                window.push(incoming);
+            }
+        }
+        Ok(groups)
+    }
+
+    async fn end(&mut self) -> Result<(), Failure> {
+        let has_returns = !self.pending.changes.is_empty() || self.has_groups || self.is_exclusive;
+        if self.has_pending() || !self.busy_groups.is_empty() {
+            self.exchange(Demand::default()).await?;
+        }
+        let database = &self.instance.database;
+        let statement =
+            database.statement("SELECT corriere.queue_end_consumer($1, 'closed')").bind(self.consumer);
+        let discarded = database.fetch_one(statement).await?.try_get(0)?;
+        report_discarded(DiscardReason::SubscriberClosed, &self.watch.destination, discarded);
+        if has_returns {
+            self.instance.announce_returns();
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Receiver for PostgresReceiver {
+    type Tag = Tag;
+
+    const STORES_ATTEMPTS: bool = true;
+
+    // Releasing costs a message nothing here, and another process may be idle.
+    const SURPLUS_LINGER: Duration = Duration::from_secs(1);
+
+    async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        if self.should_claim(window) {
+            return Ok(());
+        }
+        tokio::select! {
+            () = self.watch.signalled() => {}
+            () = sleep_until(self.next_due.unwrap_or_else(Instant::now)), if self.next_due.is_some() => {}
+        }
+        Ok(())
+    }
+
+    async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        // Another receiver may have returned a message since the last poll.
+        self.floor_id = 0;
+        self.has_more = true;
+        while self.has_more && window.has_demand() {
+            self.exchange_for(window).await?;
+        }
+        Ok(())
+    }
+
+    async fn acknowledge(&mut self, tags: Vec<Tag>, _window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        for tag in tags {
+            self.pending.changes.remove(&tag.claim.id);
+            self.pending.freed_groups.extend(tag.group);
+            if !tag.claim.is_deleted() {
+                self.pending.consumed.push(tag.claim.id);
+            }
+        }
+        Ok(())
+    }
+
+    async fn acknowledge_durably(
+        &mut self,
+        tag: Tag,
+        window: &mut Window<Tag>,
+    ) -> Result<bool, ProviderError> {
+        // The kit confirms after `adjust`, like every acknowledgement.
+        self.acknowledge(vec![tag], window).await?;
+        Ok(true)
+    }
+
+    async fn release(
+        &mut self,
+        messages: Vec<Incoming<Tag>>,
+        _window: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
+        self.release_all(messages);
+        Ok(())
+    }
+
+    fn record_attempt(&mut self, message: &Incoming<Tag>, is_running: bool) {
+        self.change(message, "claimed", is_running);
+    }
+
+    fn postpone(&mut self, message: Incoming<Tag>) {
+        self.change(&message, "retrying", false);
+        // The row is gone if a commit that seemed to fail has succeeded.
+        self.pending.freed_groups.extend(message.tag.group);
+    }
+
+    async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        let is_due = self.next_due.take_if(|due| *due <= Instant::now()).is_some();
+        self.has_more |= self.watch.take_wakeup() || is_due;
+        if !self.has_pending() && !self.should_claim(window) {
+            return Ok(());
+        }
+        let has_returns = self.pending.changes.values().any(|change| change.state == "ready");
+        self.exchange_for(window).await?;
+        if has_returns {
+            self.instance.announce_returns();
+        }
+        Ok(())
+    }
+
+    fn has_surplus(&self, window: &Window<Tag>) -> bool {
+        window.has_spare_messages()
+    }
+
+    fn blocks_others(&self) -> bool {
+        self.is_exclusive
+    }
+
+    async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
+        self.release_all(unsettled);
+        self.end().await.map_err(|failure| self.client.error(failure))
+    }
+}

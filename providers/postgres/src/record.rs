@@ -1,0 +1,188 @@
+//! Converts between messages and rows.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use corriere_core::codec::message::{decode_message, encode_message};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::provider::ProviderError;
+use corriere_core::schedule::{CRON, DELAY, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, PERIOD, REPEAT};
+use corriere_core::{Clock, Destination, DiscardReason, Message, MessageError, Schedule, Value};
+use corriere_provider_kit::invalid_destination;
+use sha2::{Digest, Sha256};
+
+use crate::failure::rejected;
+
+/// A quarter of what PostgreSQL allows for a value, because a statement has several.
+const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
+const MAX_DUPLICATE_ID_BYTES: usize = 512;
+/// A thousand years, which keeps a time within the database's range.
+const MAX_DELAY: Duration = Duration::from_hours(1_000 * 365 * 24);
+
+// The bits of the column `flags`.
+pub(crate) const IS_REDELIVERED: i16 = 1;
+pub(crate) const HAS_FAILED_CONVERSION: i16 = 2;
+pub(crate) const WAS_IN_CRASH: i16 = 4;
+pub(crate) const IS_RUNNING: i16 = 8;
+
+/// The arguments of `queue_send`, in which 0 or an empty value stands for none.
+#[derive(Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) destination: Destination,
+    pub(crate) body: Vec<u8>,
+    pub(crate) priority: i64,
+    pub(crate) group_key: i64,
+    pub(crate) replace_key: Vec<u8>,
+    pub(crate) duplicate_id: Vec<u8>,
+    pub(crate) delay_ms: i64,
+    pub(crate) job_id: String,
+}
+
+impl Outgoing {
+    /// Fails if [`Self::encode`] would.
+    pub(crate) fn check(to: &Destination, message: &Message) -> Result<(), ProviderError> {
+        if message.size() > MAX_MESSAGE_BYTES {
+            let size = message.size();
+            return Err(rejected(format!(
+                "a message for `{to}` has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}"
+            )));
+        }
+        message.replace_key()?;
+        duplicate_id(message)?;
+        delay(message).map(drop)
+    }
+
+    pub(crate) fn encode(to: &Destination, message: &Message) -> Result<Self, ProviderError> {
+        Self::check(to, message)?;
+        let mut body = Vec::with_capacity(message.size());
+        encode_message(&mut body, message).ok_or_else(|| rejected("the message is too large"))?;
+        let delay = delay(message)?;
+        Ok(Self {
+            destination: to.clone(),
+            body,
+            priority: message.headers().priority.level().into(),
+            group_key: message.group_id().map_or(0, group_key),
+            replace_key: message.replace_key()?.map(|key| digest(to, key)).unwrap_or_default(),
+            duplicate_id: duplicate_id(message)?.map(|id| digest(to, &id)).unwrap_or_default(),
+            delay_ms: millis(delay),
+            job_id: if delay.is_zero() { String::new() } else { job_id(message).unwrap_or_default() },
+        })
+    }
+
+    /// Encodes the copy of a scheduled message for a list. Its properties describe it, and instruct nobody.
+    pub(crate) fn listing(to: &Destination, message: &Message) -> Option<Self> {
+        let mut body = Vec::new();
+        encode_message(&mut body, message)?;
+        let priority = message.headers().priority.level().into();
+        let (replace_key, duplicate_id, job_id) = Default::default();
+        Some(Self {
+            destination: to.clone(),
+            body,
+            priority,
+            group_key: 0,
+            replace_key,
+            duplicate_id,
+            delay_ms: 0,
+            job_id,
+        })
+    }
+}
+
+/// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination does not exist.
+pub(crate) fn report(to: &Destination, outcome: &str) -> Result<(), ProviderError> {
+    match outcome {
+        "replaced" => DiscardReason::Superseded.record(to, 1),
+        "duplicate" => DiscardReason::Duplicate.record(to, 1),
+        "no_subscriber" => DiscardReason::NoSubscriber.record(to, 1),
+        "no_destination" => {
+            DiscardReason::TemporaryDeleted.record(to, 1);
+            return Err(invalid_destination(to, "it has been deleted"));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Counts the messages that a function says it has deleted.
+pub(crate) fn report_discarded(reason: DiscardReason, from: impl std::fmt::Display, count: i64) {
+    if count > 0 {
+        reason.record(from, count.unsigned_abs());
+    }
+}
+
+/// Decodes a message for a consumer or a browser. Returns `None` if the bytes are damaged.
+pub(crate) fn decode(body: &Bytes) -> Option<Message> {
+    let mut message = decode_message(body)?;
+    let Ok(Some(schedule)) = Schedule::of(&message) else { return Some(message) };
+    // A copy in a list of scheduled messages keeps its schedule.
+    if message.properties().get(NEXT_TIME).is_some()
+        && message.headers().destination.as_ref().is_some_and(Destination::is_temporary)
+    {
+        return Some(message);
+    }
+    // As in ActiveMQ's scheduler, the time to live starts with the delivery.
+    if let (Some(delay), Some(expiration)) = (schedule.delay, &mut message.headers_mut().expiration) {
+        *expiration = expiration.saturating_add(delay);
+    }
+    set_job_id(&mut message);
+    // A consumer that forwards the message must not delay it again.
+    for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID] {
+        message.properties_mut_unchecked().remove(name);
+    }
+    Some(message)
+}
+
+pub(crate) fn set_job_id(message: &mut Message) {
+    if let Some(id) = job_id(message) {
+        message.properties_mut_unchecked().set_unchecked(JOB_ID, Value::String(id.into()));
+    }
+}
+
+/// Returns the id by which the application cancels a delayed message.
+fn job_id(message: &Message) -> Option<String> {
+    let original = message.properties().get(ORIGINAL_JOB_ID).and_then(Value::as_str);
+    original.map(str::to_owned).or_else(|| message.headers().jms_message_id())
+}
+
+/// Returns the delay from now on. The database measures it, so that the clocks need not agree.
+fn delay(message: &Message) -> Result<Duration, ProviderError> {
+    let Some(schedule) = Schedule::of(message)? else { return Ok(Duration::ZERO) };
+    if schedule.is_recurring() {
+        return Err(rejected(
+            "the PostgreSQL provider can delay a message, but cannot repeat it; use `#[corriere::scheduled]`",
+        ));
+    }
+    let now = Clock::system().now();
+    Ok(schedule.start.unwrap_or(now).saturating_add(schedule.delay.unwrap_or_default()).since(now))
+}
+
+/// Converts a delay for the database. It rounds up, so that nothing is early.
+pub(crate) fn millis(delay: Duration) -> i64 {
+    delay.min(MAX_DELAY).as_micros().div_ceil(1_000) as i64
+}
+
+/// Converts a delay from the database, which is negative once it is over.
+pub(crate) fn duration(millis: i64) -> Duration {
+    Duration::from_millis(millis.try_into().unwrap_or(0))
+}
+
+fn duplicate_id(message: &Message) -> Result<Option<String>, MessageError> {
+    let id = message.property::<String>(DUPLICATE_ID)?;
+    if id.as_ref().is_some_and(|id| !(1..=MAX_DUPLICATE_ID_BYTES).contains(&id.len())) {
+        let reason = format!("expected 1 to {MAX_DUPLICATE_ID_BYTES} bytes");
+        return Err(MessageError::property_value(DUPLICATE_ID, reason));
+    }
+    Ok(id)
+}
+
+/// Identifies a key within its destination, whose name has no line break.
+fn digest(destination: &Destination, key: &str) -> Vec<u8> {
+    Sha256::digest(format!("{destination}\n{key}").as_bytes()).to_vec()
+}
+
+/// Returns a hash that is never 0. It is stored, so it must not change. A collision only makes two groups take turns.
+fn group_key(group: &str) -> i64 {
+    let mut bytes = [0; 8];
+    bytes.copy_from_slice(&Sha256::digest(group.as_bytes())[..8]);
+    i64::from_be_bytes(bytes) | 1
+}

@@ -1,0 +1,49 @@
+//! Lists and cancels delayed messages.
+
+use corriere_core::codec::message::decode_message;
+use corriere_core::schedule::{NEXT_TIME, SchedulerAction, SchedulerRequest};
+use corriere_core::{Destination, DiscardReason, Message, Value};
+use sqlx::Row;
+
+use crate::database::{Database, Statement};
+use crate::failure::Failure;
+use crate::record::{report_discarded, set_job_id};
+
+/// Returns the messages that `request` selects, addressed to `reply_to`.
+pub(crate) async fn list(
+    database: &Database,
+    request: &SchedulerRequest,
+    reply_to: &Destination,
+) -> Result<Vec<Message>, Failure> {
+    let statement = database.statement("SELECT due_ms, body FROM corriere.queue_scheduled($1, $2, $3, $4)");
+    let mut messages = Vec::new();
+    for row in database.fetch_all(bind_selection(statement, request)).await? {
+        let Some(mut message) = decode_message(&row.try_get::<Vec<u8>, _>("body")?.into()) else { continue };
+        set_job_id(&mut message);
+        message.properties_mut_unchecked().set_unchecked(NEXT_TIME, Value::Long(row.try_get("due_ms")?));
+        let headers = message.headers_mut();
+        headers.destination = Some(reply_to.clone());
+        headers.expiration = None;
+        messages.push(message);
+    }
+    Ok(messages)
+}
+
+/// Returns whether `request` has cancelled any message.
+pub(crate) async fn cancel(database: &Database, request: &SchedulerRequest) -> Result<bool, Failure> {
+    let statement = database.statement("SELECT corriere.queue_cancel($1, $2, $3, $4)");
+    let count: i64 = database.fetch_one(bind_selection(statement, request)).await?.try_get(0)?;
+    let from =
+        request.destination.as_ref().map_or_else(|| "all destinations".to_owned(), ToString::to_string);
+    report_discarded(DiscardReason::Purged, from, count);
+    Ok(count > 0)
+}
+
+fn bind_selection(statement: Statement, request: &SchedulerRequest) -> Statement {
+    let job_id = if let SchedulerAction::Remove(id) = &request.action { Some(id.as_str()) } else { None };
+    statement
+        .bind(request.destination.as_ref().map(ToString::to_string))
+        .bind(job_id)
+        .bind(request.due.start().as_millis())
+        .bind(request.due.end().as_millis())
+}

@@ -1,0 +1,156 @@
+//! Parses a provider's URL: an ordinary database URL, with the options `postgres.*`.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use corriere_database::DataSource;
+use parking_lot::Mutex;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr, SqlStr};
+
+/// The schema that has the queues, unless the URL's option `postgres.schema` names another.
+pub const DEFAULT_SCHEMA: &str = "corriere";
+
+pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
+
+const DEFAULT_LEASE: Duration = Duration::from_secs(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_SCHEMA_BYTES: usize = 63;
+
+/// The parsed addresses. A factory opens its provider for each consumer, and parsing reads the password file of `libpq`.
+static PARSED: Mutex<Vec<(String, Arc<Settings>)>> = Mutex::new(Vec::new());
+
+pub(crate) struct Settings {
+    /// The URL without its login and options.
+    pub(crate) url: String,
+    pub(crate) options: PgConnectOptions,
+    pub(crate) schema: String,
+    /// How long a connection keeps its messages without a sign of life.
+    pub(crate) lease: Duration,
+    /// Whether to keep a session for `LISTEN`.
+    pub(crate) listens: bool,
+}
+
+impl Settings {
+    /// Returns the settings of the part of a URL after `postgres://`. Equal addresses get the same value.
+    pub(crate) fn of(address: &str) -> Result<Arc<Self>, ProviderError> {
+        let mut parsed = PARSED.lock();
+        if let Some((_, settings)) = parsed.iter().find(|(known, _)| known == address) {
+            return Ok(Arc::clone(settings));
+        }
+        let settings = Arc::new(Self::parse(address)?);
+        parsed.push((address.to_owned(), Arc::clone(&settings)));
+        Ok(settings)
+    }
+
+    fn parse(address: &str) -> Result<Self, ProviderError> {
+        let (location, query) = address.split_once('?').unwrap_or((address, ""));
+        let url = format!("postgres://{location}");
+        let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("postgres."));
+        let options = connect_options(&format!("{url}?{}", others.join("&")))
+            .map_err(|reason| ProviderError::Unreachable { url: url.clone(), reason })?;
+        let mut settings =
+            Self { url, options, schema: DEFAULT_SCHEMA.to_owned(), lease: DEFAULT_LEASE, listens: true };
+        for option in own {
+            let (name, value) = option.split_once('=').unwrap_or((option, ""));
+            settings.set(name, value).map_err(|reason| ProviderError::InvalidOption {
+                url: settings.url.clone(),
+                option: name.to_owned(),
+                reason: reason.to_owned(),
+            })?;
+        }
+        let name = settings.options.get_application_name().unwrap_or("corriere").to_owned();
+        settings.options = settings.options.application_name(&name).disable_statement_logging();
+        Ok(settings)
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
+        match name {
+            "postgres.schema" => {
+                check_schema(value)?;
+                value.clone_into(&mut self.schema);
+            }
+            "postgres.lease" => match value.parse() {
+                Ok(millis @ 1_000..=3_600_000) => self.lease = Duration::from_millis(millis),
+                _ => return Err("expected milliseconds from 1000 to 3600000"),
+            },
+            "postgres.listen" => self.listens = value.parse().map_err(|_| "expected `true` or `false`")?,
+            _ => return Err("expected `postgres.schema`, `postgres.lease` or `postgres.listen`"),
+        }
+        Ok(())
+    }
+
+    /// Returns the time between two renewals of the lease, and between two polls.
+    pub(crate) fn poll_interval(&self) -> Duration {
+        (self.lease / 5).min(MAX_POLL_INTERVAL)
+    }
+
+    /// Returns `statement` for the chosen schema.
+    pub(crate) fn sql(&self, statement: &'static str) -> SqlStr {
+        AssertSqlSafe(in_schema(statement, &self.schema)).into_sql_str()
+    }
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The connect options would print their password.
+        f.debug_struct("Settings")
+            .field("url", &self.url)
+            .field("schema", &self.schema)
+            .finish_non_exhaustive()
+    }
+}
+
+fn connect_options(url: &str) -> Result<PgConnectOptions, String> {
+    // The driver would ignore an unknown option, and log its value.
+    DataSource::from_url(url).map_err(|error| error.to_string())?;
+    url.parse().map_err(|error: sqlx::Error| error.to_string())
+}
+
+/// Accepts only the names that are safe to insert into SQL.
+pub(crate) fn check_schema(name: &str) -> Result<(), &'static str> {
+    let is_valid = name.len() <= MAX_SCHEMA_BYTES
+        && name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_');
+    if is_valid {
+        Ok(())
+    } else {
+        Err("expected up to 63 lower-case letters, digits and `_`, starting with no digit")
+    }
+}
+
+/// Rewrites SQL that names the default schema. The schema's name is also that of the channel for notifications.
+pub(crate) fn in_schema(sql: &str, schema: &str) -> String {
+    sql.replace("corriere.", &format!("\"{schema}\".")).replace("'corriere'", &format!("'{schema}'"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_options_are_separated_from_those_of_the_driver() {
+        let settings =
+            Settings::parse("db:6432/shop?user=a&postgres.schema=jobs&sslmode=require&postgres.lease=2000");
+        let settings = settings.unwrap();
+        assert_eq!(
+            (settings.url.as_str(), settings.options.get_username()),
+            ("postgres://db:6432/shop", "a")
+        );
+        assert_eq!(settings.poll_interval(), Duration::from_millis(400));
+        assert_eq!(settings.sql("SELECT corriere.f('corriere')").as_str(), "SELECT \"jobs\".f('jobs')");
+    }
+
+    #[test]
+    fn invalid_option_is_refused_without_quoting_the_password() {
+        for option in
+            ["postgres.schema=a\"b", "postgres.schema=", "postgres.lease=5", "postgres.other=1", "secret"]
+        {
+            let error =
+                Settings::parse(&format!("db/shop?password=secret&{option}")).unwrap_err().to_string();
+            assert!(error.contains("postgres://db/shop") && !error.contains("secret"), "{error}");
+        }
+    }
+}

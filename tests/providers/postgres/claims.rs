@@ -1,0 +1,191 @@
+//! Which messages a claim takes, and what it costs.
+
+use corriere_core::Priority;
+use sqlx::{Connection, Executor, PgConnection};
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn group_moves_to_another_process_only_when_it_is_settled() {
+    let schema = Schema("group_moves");
+    let (one, other) = (schema.process(""), schema.process(""));
+    send(&one, ["a 1", "a 2", "b 1", "a 3"]).await;
+    let (holder, waiter) = (consumer(&one, 0).await, consumer(&other, 0).await);
+    let first = next(&holder).await;
+    assert_eq!(available(&waiter).await, ["b 1"]);
+    first.acknowledge().await.unwrap();
+    assert_eq!([text(&next(&waiter).await), text(&next(&waiter).await)], ["a 2", "a 3"]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn priority_passes_other_messages_but_not_its_own_group() {
+    let peer = Schema("priorities").process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for (text, level) in [("a low", 1), ("normal", 4), ("a high", 9), ("high", 8)] {
+        let options = SendOptions::default().with_priority(Priority::new(level).unwrap());
+        session.send(&jobs(), &message(text), &options).await.unwrap();
+    }
+    let texts: Vec<_> = peer.drain(&jobs(), 4).await.into_iter().map(|delivery| delivery.text).collect();
+    assert_eq!(texts, ["high", "normal", "a low", "a high"]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn slow_group_does_not_keep_the_other_workers_from_the_messages_behind_it() {
+    let peer = Schema("slow_group").process("");
+    send(&peer, (0..1_500).map(|number| format!("hang {number}")).chain(["quick 1".to_owned()])).await;
+    let (container, calls) = listen(&peer, "", "2-2");
+    assert!(calls.wait_for(2).await.contains(&first("quick 1")), "{:?}", calls.all());
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn transaction_receives_more_of_a_group_than_one_claim_takes() {
+    let peer = Schema("long_group").process("");
+    let session = peer.session(AcknowledgeMode::Transacted).await;
+    let consumer = session.create_consumer(&jobs()).await.unwrap();
+    let _competitor = session.create_consumer(&jobs()).await.unwrap();
+    let texts: Vec<_> = (0..300).map(|number| format!("a {number}")).collect();
+    send(&peer, &texts).await;
+    assert_eq!(receive_summaries(&consumer, 300).await, Vec::from_iter(texts.iter().map(|text| first(text))));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn retries_wait_in_the_database_and_hold_back_only_their_groups() {
+    const LONG_DELAY: &str = "jms.redeliveryPolicy.initialRedeliveryDelay=600000";
+    // More than the kit keeps in a process.
+    const FAILING: usize = 1_100;
+    let schema = Schema("retries");
+    let peer = schema.process("");
+    let failing = (0..FAILING).flat_map(|group| [format!("fail{group} 1"), format!("fail{group} 2")]);
+    send(&peer, failing.chain(["up 1".to_owned()])).await;
+    let (container, calls) = listen(&peer, LONG_DELAY, "1");
+    assert_eq!(calls.wait_for(FAILING + 1).await.last(), Some(&first("up 1")));
+    schema.wait_for("SELECT count(*) FROM queue_messages", &(2 * FAILING).to_string()).await;
+    or_timeout(container.stop()).await;
+
+    let (container, calls) = listen(&schema.process(""), LONG_DELAY, "1");
+    send(&peer, ["up 2"]).await;
+    assert_eq!(calls.wait_for(1).await, [first("up 2")]);
+    schema.sql("UPDATE queue_messages SET due_at = now() WHERE id = 1");
+    assert_eq!(calls.wait_for(2).await[1], nth("fail0 1", 2));
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn single_worker_continues_the_delay_and_the_count_of_its_previous_process() {
+    const DELAY: &str =
+        "jms.redeliveryPolicy.initialRedeliveryDelay=600000&jms.redeliveryPolicy.maximumRedeliveries=1";
+    let schema = Schema("inherited_delay");
+    let peer = schema.process("");
+    send(&peer, ["fail", "later"]).await;
+    let (container, _) = listen(&peer, DELAY, "1");
+    schema
+        .wait_for("SELECT failures, due_at > now() + '9 min' FROM queue_messages WHERE id = 1", "1|t")
+        .await;
+    or_timeout(container.stop()).await;
+
+    schema.sql("UPDATE queue_messages SET due_at = now() + '1 s' WHERE id = 1 AND due_at > now() + '5 min'");
+    let (container, calls) = listen(&schema.process(""), DELAY, "1");
+    assert_eq!(calls.wait_for(2).await, [nth("fail", 2), first("later")]);
+    peer.dead_letters(&jobs(), 1).await;
+    or_timeout(container.stop()).await;
+}
+
+/// What a consumer finds in front of the messages that it can take.
+#[derive(Clone, Copy, Debug)]
+enum Obstacle {
+    /// The backlog is behind them.
+    None,
+    HotGroup,
+    GroupInBackoff,
+    Delayed,
+    /// Consumed messages that an old snapshot keeps from being removed.
+    DeadRows,
+}
+
+/// The pages that the provider's exchanges have read, for each row that they had to park and for each message after that.
+#[derive(Debug)]
+struct Pages {
+    parking: f64,
+    claiming: f64,
+}
+
+async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) -> Pages {
+    const MESSAGES: usize = 50;
+    let name = format!("{obstacle:?}_{backlog}").to_lowercase();
+    // The provider must go on renewing its lease meanwhile.
+    let sql = |sql: &str| {
+        tokio::task::block_in_place(|| {
+            database.execute("corriere", &format!("SET search_path = {name}, public; {sql}"))
+        })
+    };
+    let peer = Peer::on_postgres(format!("{}?postgres.schema={name}", database.url()));
+    let fill = |count: usize, group: u32, delay_ms: u32| {
+        sql(&format!(
+            "SELECT count(queue_send('queue://jobs', body, 4, {group}, '', '', {delay_ms}, number::text)) \
+             FROM (SELECT body FROM queue_messages WHERE id = 1) AS sample, generate_series(1, {count}) AS number"
+        ))
+    };
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    send_text(&session, &queue("sample"), "sample").await;
+    // The planner is left with the statistics of an empty table.
+    sql("ALTER TABLE queue_messages SET (autovacuum_enabled = off); ANALYZE queue_messages");
+    let (mut holder, mut snapshot) = (None, None);
+    match obstacle {
+        Obstacle::None => {}
+        Obstacle::HotGroup => {
+            fill(backlog, 7, 0);
+            next(holder.insert(consumer(&peer, 0).await)).await;
+        }
+        Obstacle::GroupInBackoff => {
+            fill(backlog, 7, 0);
+            sql("UPDATE queue_messages SET state = 'retrying', due_at = now() + '1 h' WHERE id = 2");
+        }
+        Obstacle::Delayed => _ = fill(backlog, 0, 3_600_000),
+        Obstacle::DeadRows => {
+            fill(backlog, 0, 0);
+            let connection = snapshot.insert(PgConnection::connect(&database.url()).await.unwrap());
+            connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+            sql("DELETE FROM queue_messages WHERE id > 1");
+        }
+    }
+    fill(if matches!(obstacle, Obstacle::None) { backlog } else { MESSAGES + 10 }, 0, 0);
+    // A renewal lets the cursor advance.
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM {name}.queue_clients", sql("SELECT now()"));
+    wait_for_sql(database, &renewed, "t").await;
+
+    let (consumer, mut total) = (consumer(&peer, 0).await, 0.0);
+    let mut receive = async |count: usize| {
+        for _ in 0..count {
+            next(&consumer).await.acknowledge().await.unwrap();
+        }
+        let pages = sql(&format!(
+            "SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements WHERE query LIKE 'CALL \"{name}\".%'"
+        ));
+        let before = std::mem::replace(&mut total, pages.parse::<f64>().unwrap());
+        total - before
+    };
+    Pages { parking: receive(10).await / backlog as f64, claiming: receive(MESSAGES).await / MESSAGES as f64 }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
+    use Obstacle::{DeadRows, Delayed, GroupInBackoff, HotGroup};
+    let database = Database::postgres();
+    database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
+    for obstacle in [Obstacle::None, HotGroup, GroupInBackoff, Delayed, DeadRows] {
+        let small = Box::pin(count_pages(&database, obstacle, 1_000)).await;
+        let large = Box::pin(count_pages(&database, obstacle, 100_000)).await;
+        println!("{obstacle:?}: {small:.1?} and {large:.1?}");
+        // An index that is a hundred times as large has one more level.
+        assert!(large.claiming < 1.75 * small.claiming, "{obstacle:?}: {small:?} and {large:?}");
+        assert!(large.parking < 1.75 * small.parking, "{obstacle:?}: {small:?} and {large:?}");
+    }
+}

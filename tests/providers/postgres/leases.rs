@@ -1,0 +1,129 @@
+//! What happens to claimed messages when their process is slow, stops or dies.
+
+use super::*;
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn slow_handler_keeps_its_message_beyond_the_lease_but_not_those_behind_it() {
+    let schema = Schema("slow_handler");
+    let slow = schema.process(SHORT_LEASE);
+    send(&slow, ["hang", "prefetched"]).await;
+    let (busy, calls) = listen(&slow, "", "1");
+    calls.wait_for(1).await;
+    let claimed_at = schema.sql("SELECT now()");
+
+    let (idle, calls) = listen(&schema.process(""), "", "1");
+    let has_outlived =
+        format!("SELECT renewed_at - lease > '{claimed_at}' FROM queue_clients WHERE lease = '3 s'");
+    schema.wait_for(&has_outlived, "t").await;
+    assert_eq!(calls.wait_for(1).await, [first("prefetched")]);
+
+    or_timeout(busy.stop()).await;
+    assert_eq!(calls.wait_for(2).await[1], nth("hang", 2));
+    assert_eq!(schema.sql("SELECT failures FROM queue_messages"), "0");
+    or_timeout(idle.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn message_that_kills_its_process_is_dead_lettered_and_prefetched_ones_lose_nothing() {
+    const ONE_ATTEMPT: &str = "jms.redeliveryPolicy.maximumRedeliveries=0";
+    let schema = Schema("crasher");
+    let survivor = schema.process("");
+    send(&survivor, ["crasher", "innocent"]).await;
+    let _connection = survivor.connect("").await;
+    // Nobody knows whether the first delivery has reached a handler, so only the second one counts.
+    for expected in [first("crasher"), nth("crasher", 2)] {
+        let (process, proxy) = schema.mortal_process().await;
+        let session =
+            process.connect(ONE_ATTEMPT).await.create_session(AcknowledgeMode::Client).await.unwrap();
+        let consumer = session.create_consumer(&jobs()).await.unwrap();
+        let delivery = next(&consumer).await;
+        delivery.attempt_recorded().await;
+        assert_eq!(DeliverySummary::of(&delivery), expected);
+        proxy.go_offline();
+        schema.wait_for("SELECT count(*) FROM queue_messages WHERE state = 'ready'", "2").await;
+    }
+    assert_eq!(schema.sql("SELECT failures FROM queue_messages ORDER BY id"), "1\n0");
+
+    let (container, calls) = listen(&survivor, ONE_ATTEMPT, "1");
+    assert_eq!(calls.wait_for(1).await, [nth("innocent", 2)]);
+    assert_eq!(text(&survivor.dead_letters(&jobs(), 1).await[0]), "crasher");
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn single_worker_does_not_overtake_the_messages_of_its_dead_process() {
+    let schema = Schema("order_after_crash");
+    let (process, proxy) = schema.mortal_process().await;
+    send(&process, ["claimed", "waiting"]).await;
+    let dead = consumer(&process, 0).await;
+    next(&dead).await;
+    proxy.go_offline();
+    let (container, calls) = listen(&schema.process(""), "", "1");
+    assert_eq!(calls.wait_for(2).await, [nth("claimed", 2), first("waiting")]);
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn dead_process_loses_its_client_id_its_temporary_queue_and_its_plain_subscription() {
+    let schema = Schema("leftovers");
+    let ((process, proxy), survivor) = (schema.mortal_process().await, schema.process(""));
+    let session =
+        process.connect("jms.clientID=shop").await.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let (topic, temporary) =
+        (Destination::topic("prices").unwrap(), session.create_temporary_queue().await.unwrap());
+    let _subscriber = session.create_consumer_with_prefetch(&topic, 0).await.unwrap();
+    let sender = survivor.session(AcknowledgeMode::Auto).await;
+    for destination in [&topic, temporary.destination()] {
+        send_text(&sender, destination, "left over").await;
+    }
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "2");
+    proxy.go_offline();
+    let leftovers = "SELECT (SELECT count(*) FROM queue_messages) + (SELECT count(*) FROM queue_subscriptions) \
+                     + (SELECT count(*) FROM queue_temporaries) + (SELECT count(*) FROM queue_consumers)";
+    schema.wait_for(leftovers, "0").await;
+    survivor.connect("jms.clientID=shop").await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn listener_reports_a_frozen_server_and_resumes_on_the_next_one() {
+    let schema = Schema("frozen_server");
+    let (process, proxy) = schema.mortal_process().await;
+    let (container, calls) = listen(&process, "", "1");
+    or_timeout(container.ready()).await;
+    proxy.blackhole();
+    wait_until("the listener reports the outage", || !container.is_receiving()).await;
+
+    // The old connections stay open and silent.
+    proxy.resume_for_new_connections();
+    send(&schema.process(""), ["after"]).await;
+    assert_eq!(calls.wait_for(1).await, [first("after")]);
+    or_timeout(container.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn listener_reports_read_only_sessions_and_resumes_when_new_ones_can_write() {
+    let server = shared_postgres();
+    let peer = Peer::on_postgres(server.create("read_only"));
+    let (container, calls) = listen(&peer, "", "1");
+    or_timeout(container.ready()).await;
+    server.execute("postgres", "ALTER DATABASE read_only SET default_transaction_read_only = on");
+    server.execute(
+        "postgres",
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'read_only'",
+    );
+    wait_until("the listener names the problem", || {
+        container.status().connection_error.is_some_and(|error| error.contains("read-only"))
+    })
+    .await;
+
+    server.execute("postgres", "ALTER DATABASE read_only RESET default_transaction_read_only");
+    send(&peer, ["after"]).await;
+    assert_eq!(calls.wait_for(1).await, [first("after")]);
+    or_timeout(container.stop()).await;
+}

@@ -1,0 +1,153 @@
+//! Commits, and sends and acknowledgements in the application's own transaction.
+
+use corriere_core::message::REPLACE_KEY;
+use corriere_core::{Error, MessageId};
+use corriere_postgres::{QueueError, Queues};
+use corriere_templates::JmsTemplate;
+use sqlx::{Connection, Executor, PgConnection};
+
+use super::*;
+
+async fn begin() -> PgConnection {
+    let mut connection = PgConnection::connect(&shared_postgres().url()).await.unwrap();
+    connection.execute("BEGIN").await.unwrap();
+    connection
+}
+
+async fn queues(peer: &Peer) -> Queues {
+    let queues = Queues::of(&peer.factory("")).unwrap();
+    queues.migrate().await.unwrap();
+    queues
+}
+
+async fn insert(queues: &Queues, connection: &mut PgConnection, mut message: Message) {
+    message.headers_mut().destination = Some(jobs());
+    message.headers_mut().message_id = Some(MessageId { producer: text(&message).into(), sequence: 1 });
+    queues.send(connection.into(), &message).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn rejected_commit_applies_neither_its_sends_nor_its_acknowledgements() {
+    let schema = Schema("atomic");
+    let peer = schema.process("");
+    send(&peer, ["input"]).await;
+    schema.sql("ALTER TABLE queue_messages ADD CHECK (queue <> 'queue://refused')");
+    let session = peer.session(AcknowledgeMode::Transacted).await;
+    let consumer = session.create_consumer(&jobs()).await.unwrap();
+    next(&consumer).await;
+    for name in ["accepted", "refused"] {
+        send_text(&session, &queue(name), "output").await;
+    }
+    let error = session.commit().await.unwrap_err();
+    assert!(matches!(error, Error::TransactionRolledBack { .. }), "{error}");
+    assert_eq!(schema.sql("SELECT queue FROM queue_messages"), "queue://jobs");
+
+    next(&consumer).await;
+    send_text(&session, &queue("accepted"), "output").await;
+    // The input's removal is deferred to the output's transaction, or else this trigger fails it.
+    schema.sql(
+        "CREATE FUNCTION has_output() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+         PERFORM 1 / count(*) FROM atomic.queue_messages WHERE xmin::text = pg_current_xact_id()::text; RETURN NULL; END $$; \
+         CREATE CONSTRAINT TRIGGER together AFTER DELETE ON queue_messages INITIALLY DEFERRED \
+         FOR EACH ROW EXECUTE FUNCTION has_output()",
+    );
+    session.commit().await.unwrap();
+    assert_eq!(schema.sql("SELECT queue FROM queue_messages"), "queue://accepted");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn message_that_commits_late_still_arrives_before_the_next_one_of_its_sender() {
+    let schema = Schema("late_commit");
+    let peer = schema.process("");
+    let (queues, mut late) = (queues(&peer).await, begin().await);
+    insert(&queues, &mut late, message("late")).await;
+    send(&peer, ["early", "early"]).await;
+    let consumer = consumer(&peer, 0).await;
+    // A renewal would move the cursor past the open transaction, if it ignored that.
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    schema.wait_for(&renewed, "t").await;
+    for _ in 0..2 {
+        next(&consumer).await.acknowledge().await.unwrap();
+    }
+    late.execute("COMMIT").await.unwrap();
+    send(&peer, ["next"]).await;
+    assert_eq!(receive_summaries(&consumer, 2).await, [first("late"), first("next")]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn group_continues_after_a_transaction_has_settled_its_head_and_the_process_has_died() {
+    let schema = Schema("settled_then_dead");
+    let (process, proxy) = schema.mortal_process().await;
+    send(&process, ["a 1", "a 2"]).await;
+    let (holder, queues) = (consumer(&process, 0).await, queues(&process).await);
+    let (delivery, mut transaction) = (next(&holder).await, begin().await);
+    let _settled = queues.settle((&mut transaction).into(), &[delivery]).await.unwrap();
+    proxy.go_offline();
+
+    let waiter = consumer(&schema.process(""), 0).await;
+    assert!(available(&waiter).await.is_empty());
+    schema.wait_for("SELECT count(*) FROM queue_clients WHERE has_ended", "1").await;
+    assert!(available(&waiter).await.is_empty(), "the open transaction may still be rolled back");
+    transaction.execute("COMMIT").await.unwrap();
+    assert_eq!(DeliverySummary::of(&next(&waiter).await), first("a 2"));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn transaction_cannot_settle_a_message_that_has_been_taken_over() {
+    let schema = Schema("fence");
+    let peer = schema.process("");
+    send(&peer, ["job"]).await;
+    let (holder, queues) = (consumer(&peer, 0).await, queues(&peer).await);
+    let (delivery, mut transaction) = (next(&holder).await, begin().await);
+    schema.sql("UPDATE queue_messages SET consumer = consumer + 1");
+    let error = queues.settle((&mut transaction).into(), &[delivery]).await.unwrap_err();
+    assert!(matches!(error, QueueError::LeaseLost), "{error}");
+    transaction.execute("COMMIT").await.unwrap();
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "1");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn concurrent_sends_with_one_key_do_not_wait_for_each_other_and_are_delivered_once() {
+    let peer = Schema("concurrent_keys").process("");
+    let (queues, mut transactions) = (queues(&peer).await, [begin().await, begin().await]);
+    for (transaction, text) in transactions.iter_mut().zip(["a old", "a new"]) {
+        let mut message = message(text);
+        message.set_property(REPLACE_KEY, "reindex").unwrap();
+        or_timeout(insert(&queues, transaction, message)).await;
+    }
+    for transaction in &mut transactions {
+        transaction.execute("COMMIT").await.unwrap();
+    }
+    assert_eq!(peer.drain(&jobs(), 1).await, [first("a new")]);
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn delayed_messages_are_listed_and_cancelled_and_reach_a_later_subscriber() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let schema = Schema("delays");
+    let (peer, topic) = (schema.process(""), Destination::topic("events").unwrap());
+    let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
+    for destination in [&jobs(), &topic] {
+        let cancelled = template.to(destination).delay(HOUR).convert_and_send("cancelled").await.unwrap();
+        let kept = template.to(destination).delay(2 * HOUR).convert_and_send("kept").await.unwrap();
+        for is_scheduled in [true, false] {
+            assert_eq!(template.cancel_scheduled(destination, &cancelled).await.unwrap(), is_scheduled);
+        }
+        let listed = or_timeout(template.scheduled(destination)).await.unwrap();
+        let listed: Vec<_> = listed.into_iter().map(|it| (it.id, it.schedule.delay)).collect();
+        assert_eq!(listed, [(kept.to_string(), Some(2 * HOUR))]);
+
+        let consumer = peer.session(AcknowledgeMode::Auto).await.create_consumer(destination).await.unwrap();
+        schema.sql("UPDATE queue_messages SET due_at = now() WHERE state = 'scheduled'");
+        assert_eq!(
+            next(&consumer).await.property::<String>("scheduledJobId").unwrap(),
+            Some(kept.to_string())
+        );
+    }
+}
