@@ -17,6 +17,8 @@ pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Select
 pub use corriere_macros::{jms_listener, jms_listeners};
 #[cfg(feature = "prometheus")]
 pub use corriere_observability::ManagementAccess;
+#[cfg(feature = "postgres")]
+pub use corriere_sql::UsePgPool;
 #[cfg(feature = "sql")]
 pub use corriere_sql::saga::Saga;
 #[cfg(feature = "sql")]

@@ -18,7 +18,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Inserts the order and its outbox message atomically. Returns `false` if the order already exists.
+    /// Inserts the order and its message atomically. Returns `false` if the order already exists.
     async fn store(&self, order: &Order) -> anyhow::Result<bool> {
         let mut transaction = self.pool.begin_write().await?;
         let insert = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
@@ -38,7 +38,7 @@ pub(crate) fn router(app: &Application) -> Result<Router, Error> {
         .route("/orders", post(place_order))
         .route("/orders/{id}", get(order_status))
         .route("/asyncapi.json", get(Json(document)))
-        .with_state(Shop { template: app.template()?, pool: app.bean("shop")? }))
+        .with_state(Shop { template: app.template()?, pool: app.bean("database")? }))
 }
 
 /// Responds with `202 Accepted` once the order is committed, or with `409 Conflict` if its id is taken.

@@ -11,7 +11,6 @@ use corriere::sql::sqlx::{self, AnyPool};
 use schemars::JsonSchema;
 use tokio::net::TcpListener;
 
-const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml");
 const ORDERS: Queue<Order> = Queue::new("orders");
 const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS orders (id BIGINT PRIMARY KEY, email TEXT, product TEXT, status TEXT)";
@@ -59,7 +58,7 @@ struct Mailer {
 impl Mailer {
     /// Writes the e-mail to a file. This handler is not `async`, so it runs on the blocking thread pool.
     ///
-    /// If the handler fails, the broker redelivers the message. The retry overwrites the same file, so the
+    /// If the handler fails, the message is delivered again. The retry overwrites the same file, so the
     /// e-mail is never duplicated.
     #[jms_listener(queue = "emails")]
     fn on_email(&self, email: Email) -> anyhow::Result<()> {
@@ -74,9 +73,14 @@ impl Mailer {
 
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
+    std::env::var("DATABASE_URL").context("set DATABASE_URL to `postgres://…`, or to `sqlite:shop.db`")?;
     let mailer = Mailer { directory: "target/web_shop/emails".into() };
-    let builder = Application::from_config(CONFIG)?.bean(mailer).before_listeners(async |beans| {
-        sqlx::query(CREATE_TABLE).execute(&*beans.get::<AnyPool>()?).await?;
+    let builder = Application::from_env()?.bean(mailer).before_listeners(async |beans| {
+        let pool = beans.get::<AnyPool>()?;
+        // If two instances create the table at the same moment, one fails, and then finds it.
+        if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {
+            sqlx::query(CREATE_TABLE).execute(&*pool).await?;
+        }
         Ok(())
     });
     let app = builder.start().await?;
@@ -84,6 +88,6 @@ async fn main() -> anyhow::Result<()> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
     let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;
     tracing::info!("shop is listening on http://{}", socket.local_addr()?);
-    // On SIGTERM, the HTTP requests and the running handlers finish within one deadline. The broker stops last.
+    // On SIGTERM, the HTTP requests and the running handlers finish within one deadline.
     Ok(app.run_with(|shutdown| axum::serve(socket, router).with_graceful_shutdown(shutdown)).await?)
 }

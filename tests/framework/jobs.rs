@@ -243,3 +243,31 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
         app.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn run_is_cancelled_when_its_lease_ends() {
+    let (directory, broker) = (tempfile::tempdir().unwrap(), TestBroker::start());
+    let permits = Arc::new(Semaphore::new(1));
+    let gate = Arc::clone(&permits);
+    let handler = move || {
+        let gate = Arc::clone(&gate);
+        async move {
+            let _running = gate.acquire().await.unwrap();
+            std::future::pending::<()>().await;
+        }
+    };
+    let builder = application_builder("data_sources.db.outbox_lease = '1s'")
+        .set("data_sources.db.url", format!("sqlite:{}/jobs.db", directory.path().display()))
+        .connection_factory("broker", broker.factory(""))
+        .clock(broker.clock.clone());
+    let app =
+        builder.add_listener(ListenerDef::new("endless", handler).set("every", "1h")).start().await.unwrap();
+    broker.clock.advance(secs(HOUR));
+    wait_until("the run has begun", || permits.available_permits() == 0).await;
+
+    // While this transaction has the write lock, the lease cannot be renewed.
+    let transaction = app.bean::<sqlx::AnyPool>("db").unwrap().begin_write().await.unwrap();
+    wait_until("the run is cancelled", || permits.available_permits() == 1).await;
+    transaction.rollback().await.unwrap();
+    app.stop().await;
+}

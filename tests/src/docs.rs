@@ -90,6 +90,9 @@ mod transactions {}
 #[doc = include_str!("../../docs/guide/outbox.md")]
 mod outbox {}
 
+#[doc = include_str!("../../docs/guide/postgresql.md")]
+mod postgresql {}
+
 #[doc = include_str!("../../docs/guide/sagas.md")]
 mod sagas {}
 

@@ -56,6 +56,18 @@ pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
             problems.push(ConfigError::Invalid { location: location.clone(), reason });
         }
     };
+    match (table.persistent, table.has_store()) {
+        (Some(true), false) => {
+            reject(table.explicit.get("persistent"), "`broker.data_directory` or `broker.store.url`");
+        }
+        (Some(false), true) => {
+            reject(
+                table.explicit.get("persistent"),
+                "a broker without `broker.data_directory` and `broker.store.url`",
+            );
+        }
+        _ => {}
+    }
     if keys.get("url").is_none() {
         let key = if table.store.journaled { "journaled" } else { "lease_duration" };
         reject(keys.get(key), "`broker.store.url`");

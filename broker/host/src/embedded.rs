@@ -73,7 +73,7 @@ impl EmbeddedBroker {
         {
             problems.push(ConfigError::Invalid { location: url.location.clone(), reason: error.to_string() });
         }
-        if table.standby && table.data_directory.is_none() && table.store.url.is_none() {
+        if table.standby && !table.has_store() {
             problems.push(ConfigError::Value {
                 location: corriere_config::Location::in_code("broker.standby"),
                 found: "true, but the broker keeps its messages in memory".to_owned(),

@@ -64,8 +64,12 @@ impl Extension for Host {
     fn add_default_provider(&self, configuration: &mut Configuration) {
         // A unique name lets several applications run in one process, as they do in parallel tests.
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
-        let name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
-        EmbeddedBrokerConfig { name, ..EmbeddedBrokerConfig::default() }.add_to(configuration);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let mut table = EmbeddedBrokerConfig { is_generated: true, ..EmbeddedBrokerConfig::default() };
+        #[cfg(feature = "sql")]
+        crate::data_sources::add_store(&mut table, configuration);
+        table.name = format!("{}-{number}", if table.has_store() { "local" } else { "memory" });
+        table.add_to(configuration);
     }
 
     fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors) {
@@ -74,6 +78,8 @@ impl Extension for Host {
         if let Some(table) = table {
             let cluster = plan.arguments.get::<Arc<dyn Cluster>>();
             EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
+            #[cfg(feature = "sql")]
+            crate::data_sources::check(table, plan, problems);
             if !plan.uses_local_provider && !has_remote_clients(table) {
                 reject_delivery_settings(table, problems);
             }

@@ -17,6 +17,8 @@ mod check;
 mod cluster;
 pub mod config;
 #[cfg(feature = "sql")]
+mod data_sources;
+#[cfg(feature = "sql")]
 mod database;
 #[cfg(feature = "discovery")]
 mod discovery;

@@ -21,7 +21,7 @@ pub(crate) fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptio
     let configured = &table.data_directory.as_ref()?.value;
     // Use an absolute path so that logs and errors show the actual directory.
     let directory = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
-    Some(journal_options(table, &directory.join(&table.name)))
+    Some(journal_options(table, &directory.join(table.subdirectory())))
 }
 
 /// Returns the options for a journal in `directory`.

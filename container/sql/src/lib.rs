@@ -8,10 +8,12 @@ mod outbox;
 pub mod saga;
 
 pub use corriere_database::{DataSource, Dialect, SqlError};
+#[cfg(feature = "postgres")]
+pub use extension::UsePgPool;
 #[doc(hidden)]
 pub use extension::harness;
 pub use inbox::{Inbox, InboxError};
-pub use outbox::{BeginWrite, Driver, MESSAGE_KEY, Outbox, OutboxOptions, OutboxStatus, SendInTransaction};
+pub use outbox::{BeginWrite, Driver, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction};
 pub use sqlx;
 
 /// Support for macro-generated code. Not public API.

@@ -83,7 +83,8 @@ impl TestApp {
     ///
     /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database, which survives
     /// simulated crashes and is deleted after the test. To use another database, name it with
-    /// `.set("data_sources.NAME.url", url)`.
+    /// `.set("data_sources.NAME.url", url)`. In a PostgreSQL database, the test gets a schema of its own, which is dropped
+    /// afterwards, unless the URL sets the `search_path`.
     ///
     /// # Panics
     /// Panics if `text` is not valid TOML.
@@ -155,6 +156,8 @@ impl TestApp {
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
+        #[cfg(feature = "sql")]
+        let schemas = corriere_sql::harness::TestSchema::create_for(&mut self.document).await;
         let Self { document, customizers, listeners, transport, .. } = self;
         let setup = Setup {
             document,
@@ -162,6 +165,8 @@ impl TestApp {
             listeners,
             transport,
             databases,
+            #[cfg(feature = "sql")]
+            _schemas: schemas.unwrap_or_else(|error| panic!("{error}")),
             clock: Clock::manual(START_TIME),
         };
         RunningTestApp::new(setup.start(SimFileSystem::new(), "").await)

@@ -40,12 +40,13 @@ pub(super) struct Setup {
     pub(super) transport: Transport,
     /// The directory of the databases that replace the configured ones.
     pub(super) databases: Option<TempDir>,
+    #[cfg(feature = "sql")]
+    pub(super) _schemas: Vec<corriere_sql::harness::TestSchema>,
     pub(super) clock: Clock,
 }
 
 /// The state of a test application during one run of its broker.
 pub(super) struct Instance {
-    pub(super) setup: Setup,
     pub(super) files: SimFileSystem,
     /// The application, or `None` while the test has stopped it.
     pub(super) application: Option<Application>,
@@ -53,6 +54,8 @@ pub(super) struct Instance {
     pub(super) config: BrokerConfig,
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
+    /// The last field, so that the databases outlive the application.
+    pub(super) setup: Setup,
 }
 
 impl Instance {
@@ -86,7 +89,7 @@ impl Setup {
         let faults = FaultProvider::register(&name, self.transport.open(&broker).await, self.clock.clone());
         let outcomes = Arc::new(OutcomeRecorder::default());
         let application = Some(self.start_application(&faults, &outcomes, context).await);
-        Instance { setup: self, files, application, broker, config, outcomes, faults }
+        Instance { files, application, broker, config, outcomes, faults, setup: self }
     }
 
     /// Starts the application on the running broker behind `faults`.

@@ -1,9 +1,11 @@
 //! Tests the transactional outbox and inbox against each supported database.
 
+mod brokers;
 #[cfg(unix)]
 mod crashes;
 mod delays;
 mod inbox;
+mod postgres;
 mod relay;
 mod subscriptions;
 mod support;
@@ -27,6 +29,8 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::transaction_can_read_and_then_write_while_the_relay_runs(&create("read_write")).await;
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
     relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
+    relay::message_that_the_broker_would_always_reject_is_refused(&create("refused")).await;
+    brokers::database_feeds_one_broker(&create("brokers")).await;
     delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler(&create("delays")).await;
     delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(&create("doubt")).await;
     crate::jobs::runs_of_two_instances_do_not_overlap(&create("jobs")).await;
@@ -51,6 +55,7 @@ async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
     let mut database = Database::mariadb();
     run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
     relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    brokers::committed_messages_survive_a_restart(&database.create("db_default")).await;
     outage_dead_letters_nothing(&mut database).await;
 }
 

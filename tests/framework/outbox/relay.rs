@@ -1,7 +1,10 @@
 //! Test scenarios for the outbox relay, which publishes messages that were sent in a database transaction.
 
+use corriere::core::ConnectionFactory;
 use corriere::prelude::*;
 use corriere::sql::{Driver, MESSAGE_KEY, Outbox};
+use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
+use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use futures_util::future::join_all;
 use sqlx::{Executor, Pool};
 
@@ -176,12 +179,55 @@ pub(crate) async fn open_transaction_does_not_block_the_relay(url: &str) {
     fixture.app.stop().await;
 }
 
+pub(crate) async fn message_that_the_broker_would_always_reject_is_refused(url: &str) {
+    let invalid = "too long".repeat(100);
+    let forward = async |id: String, _: Inbox, template: Bean<JmsTemplate>| {
+        template.to("reminders").duplicate_id(id).convert_and_send(&1).await.is_err()
+    };
+    let forward = ListenerDef::new("forward", forward).queue("ids").set("send_to", "refused");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(forward)).await;
+
+    let mut transaction = fixture.pool.begin_write().await.unwrap();
+    let send = fixture.template.to("reminders").duplicate_id(invalid.clone());
+    let error = send.convert_and_send_in(&mut transaction, &1).await.unwrap_err();
+    assert!(error.to_string().contains("_AMQ_DUPL_ID"), "{error}");
+    fixture.template.to("ids").convert_and_send_in(&mut transaction, &invalid).await.unwrap();
+    transaction.commit().await.unwrap();
+
+    let template = fixture.template.with_receive_timeout(secs(60));
+    assert_eq!(template.receive_and_convert_from::<bool>("refused").await.unwrap(), Some(true));
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    fixture.app.stop().await;
+}
+
+/// Rejects the sends to the queue `reminders`.
+#[derive(Debug)]
+struct NoReminders;
+
+inventory::submit! {
+    ProviderScheme { scheme: "forbidding", open: |name| intercepted_provider(name, || NoReminders) }
+}
+
+impl Interceptor for NoReminders {
+    fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
+        if let Command::Send(send) = &command
+            && send.message.headers().destination.as_ref().is_some_and(|to| to.name() == "reminders")
+        {
+            return Receipt::ready(Err(ProviderError::Security { reason: "no permission".to_owned() }));
+        }
+        broker.submit(command)
+    }
+}
+
 pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) {
-    let fixture = Fixture::start_with(url, |builder| builder.set("data_sources.db.outbox_lease", "1h")).await;
+    let broker = broker();
+    let factory = ConnectionFactory::from_url(&format!("forbidding://{}", broker.name())).unwrap();
+    let builder = Application::builder().listeners([]).connection_factory("broker", factory);
+    let builder = builder.set("data_sources.db.url", url).set("data_sources.db.outbox_lease", "1h");
+    let fixture = Fixture::new(builder.start().await.unwrap(), broker).await;
     let mut transaction = fixture.pool.begin().await.unwrap();
     for number in 0..1_001 {
-        let invalid = fixture.template.to("reminders").duplicate_id("too long".repeat(100));
-        invalid.convert_and_send_in(&mut transaction, &number).await.unwrap();
+        fixture.template.to("reminders").convert_and_send_in(&mut transaction, &number).await.unwrap();
     }
     fixture.template.to("orders").convert_and_send_in(&mut transaction, &1).await.unwrap();
     transaction.commit().await.unwrap();

@@ -62,7 +62,7 @@ fn inbox_without_a_durable_subscription_is_reported_on_a_persistent_broker() {
     for (key, value, expected) in [
         ("broker.data_directory", "unused", 1),
         ("connection_factories.default.url", "tcp://127.0.0.1:1", 1),
-        ("broker.name", "memory", 0),
+        ("broker.persistent", "false", 0),
     ] {
         let builder = Application::builder().listeners([volatile.clone(), durable.clone()]).set(key, value);
         let report = builder.set("data_sources.db.url", "sqlite:unused").check().unwrap().to_string();

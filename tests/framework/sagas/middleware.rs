@@ -90,7 +90,7 @@ impl Visit {
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_step_is_counted_once() {
     let directory = tempfile::tempdir().unwrap();
-    let builder = admin_application("")
+    let builder = admin_application("persistent = false")
         .set("management.listen", "127.0.0.1:0")
         .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
     let app = builder.named_middleware("auditor", Auditor).listeners(Visit::DEFS).start().await.unwrap();

@@ -44,10 +44,10 @@ macro_rules! on_each_database {
             })*
         }
 
-        async fn run_scenarios(database: &Database) {
+        async fn run_scenarios(database: &Database, options: &str) {
             let mut names = (0..).map(|number| format!("db_{number}"));
             $(println!("{}", stringify!($scenario));
-            Box::pin($module::$scenario(&database.create(&names.next().unwrap()))).await;)*
+            Box::pin($module::$scenario(&(database.create(&names.next().unwrap()) + options))).await;)*
         }
     };
 }
@@ -91,13 +91,14 @@ on_each_database! {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn saga_scenarios_pass_on_postgres() {
-    run_scenarios(&Database::postgres()).await;
+    // Some scenarios open the database twice, so the test kit must not choose a schema.
+    run_scenarios(&Database::postgres(), "?options[search_path]=public").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn saga_scenarios_pass_on_mariadb() {
-    run_scenarios(&Database::mariadb()).await;
+    run_scenarios(&Database::mariadb(), "").await;
 }
 
 /// The guide's example is a `#[test]` function, which rustdoc does not run.

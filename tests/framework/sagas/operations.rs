@@ -18,8 +18,8 @@ fn outcomes(instance: &Value) -> Vec<&str> {
 }
 
 pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
-    let builder =
-        admin_application("[broker.redelivery]\ninitial_delay = '1ms'").set("data_sources.db.url", url);
+    let builder = admin_application("persistent = false\n[broker.redelivery]\ninitial_delay = '1ms'")
+        .set("data_sources.db.url", url);
     let app = builder.listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
     let (client, template) = (AdminClient::new(&app), app.template().unwrap());
     let instance = |key: &str| client.call(&format!("GET sagas/tally/instance?key={key}"), "");
@@ -170,6 +170,7 @@ impl Native {
 fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
     let check = |listeners: &[ListenerDef], data_sources: &[&str]| {
         let mut builder = Application::builder().listeners(listeners.to_vec()).bean(Fault::default());
+        builder = builder.set("broker.persistent", false);
         for name in data_sources {
             builder = builder.set(format!("data_sources.{name}.url"), "postgres://unused/shop");
         }

@@ -240,7 +240,18 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
 
 /// Runs the unchanged example on the broker at `url`, until 50 orders are shipped or compensated.
 pub(super) async fn check_out_on(url: &str) {
-    let (mut orders, database) = (read_orders(DataSet::sample()), Database::postgres());
+    check_out_with(url, &Database::postgres()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn checkout_saga_completes_with_its_queues_in_its_database() {
+    let database = Database::postgres();
+    Box::pin(check_out_with(&database.url(), &database)).await;
+}
+
+async fn check_out_with(url: &str, database: &Database) {
+    let mut orders = read_orders(DataSet::sample());
     orders.truncate(50);
     let program = start_checkout(&format!(
         "connection_factories.default.url = '{url}'\ndata_sources.shop.url = '{}'",

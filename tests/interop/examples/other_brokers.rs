@@ -1,5 +1,6 @@
-//! Runs the unchanged examples on NATS JetStream and Kafka.
+//! Runs the unchanged examples on NATS JetStream, Kafka and PostgreSQL.
 
+use corriere_tests::databases::Database;
 use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
 
@@ -18,6 +19,13 @@ fn every_northwind_order_gets_its_email_on_nats() {
 #[ignore = "needs Kafka, and the Northwind orders in `CORRIERE_ORDERS_DIR`"]
 fn every_northwind_order_gets_its_email_on_kafka() {
     DistributedRun::start(&Kafka::shared().url(), DataSet::northwind(), 1).finish();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL, and the Northwind orders in `CORRIERE_ORDERS_DIR`"]
+fn every_northwind_order_gets_its_email_on_postgres() {
+    let database = Database::postgres();
+    DistributedRun::start(&database.url(), DataSet::northwind(), 1).finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]

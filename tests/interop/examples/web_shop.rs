@@ -1,5 +1,6 @@
 //! Tests the `web_shop` example, including its trace export, management endpoint and shutdown sequence.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
@@ -22,7 +23,8 @@ struct Shop {
 
 impl Shop {
     fn start(directory: TempDir, environment: &[(&str, &str)]) -> Self {
-        let environment = [environment, &[("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0")]].concat();
+        let defaults = [("DATABASE_URL", "sqlite:shop.db"), ("CORRIERE__MANAGEMENT__LISTEN", "127.0.0.1:0")];
+        let environment = [&defaults, environment].concat();
         let mut program = Program::start_with(directory, "web_shop", ["127.0.0.1:0"], &environment);
         program.wait_for_line("running until");
         let address = program.wait_for_line("shop is listening on http://");
@@ -152,7 +154,7 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
         r#"corriere_processed_messages_total{listener="on_order",outcome="dead_lettered"} 1"#,
         r#"corriere_processed_messages_total{listener="on_order",outcome="redelivered"} 0"#,
         r#"corriere_process_duration_seconds_count{listener="on_order"} 2"#,
-        r#"corriere_outbox_lag_seconds{data_source="shop"} 0"#,
+        r#"corriere_outbox_lag_seconds{data_source="database"} 0"#,
         r#"corriere_listener_receiving{listener="on_order"} 1"#,
         r#"corriere_destination_pending_messages{kind="queue",destination="DLQ.orders"} 1"#,
         r#"corriere_destination_consumers{kind="queue",destination="emails"} 1"#,
@@ -166,14 +168,29 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-fn orders_are_stored_in_postgres_if_the_database_url_points_to_it() {
+fn two_instances_share_the_orders_through_postgres_and_survive_a_kill() {
     let database = corriere_tests::databases::Database::postgres();
-    let mut shop = Shop::start(tempdir().unwrap(), &[("SHOP_DATABASE_URL", &database.url())]);
-    shop.order(1, "ada@example.com", "");
-    shop.program.wait_for_line("confirmed order 1");
-    assert_eq!(get(&shop.address, "/orders/1"), (200, "confirmed".to_owned()));
-    assert_eq!(database.execute("corriere", "SELECT product FROM orders").trim(), "tea");
-    shop.stop();
+    let url = database.url();
+    let start = || Shop::start(tempdir().unwrap(), &[("DATABASE_URL", &url)]);
+    let [first, mut second] =
+        std::thread::scope(|scope| [scope.spawn(start), scope.spawn(start)].map(|it| it.join().unwrap()));
+    let emails = |directory: &TempDir| {
+        let files = std::fs::read_dir(directory.path().join("target/web_shop/emails")).into_iter().flatten();
+        files.map(|file| file.unwrap().file_name()).collect::<BTreeSet<_>>()
+    };
+    // One instance accepts the orders, and dies with some of them unfinished.
+    for id in 1..=100 {
+        first.order(id, "ada@example.com", "");
+    }
+    let (_, directory) = first.program.kill();
+    second.order(101, "ada@example.com", "");
+
+    let select = "SELECT COUNT(*), (SELECT COUNT(*) FROM corriere_inbox), (SELECT COUNT(*) FROM corriere.queue_messages) \
+                  FROM orders WHERE status = 'confirmed'";
+    second.program.wait_until(|_| database.execute("corriere", select) == "101|101|0");
+    assert_eq!(get(&second.address, "/orders/1"), (200, "confirmed".to_owned()));
+    assert_eq!(get(&second.management, "/health/ready").0, 200);
+    assert_eq!(emails(&directory).union(&emails(&second.stop().directory)).count(), 101);
 }
 
 #[test]

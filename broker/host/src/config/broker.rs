@@ -24,6 +24,9 @@ pub struct EmbeddedBrokerConfig {
     /// The keys that the table sets.
     #[key(computed = ExplicitKeys::of)]
     pub explicit: ExplicitKeys,
+    /// Whether the application has no `[broker]` table, so that `name` is generated and can differ after a restart.
+    #[key(computed = is_generated)]
+    pub(crate) is_generated: bool,
     /// The broker name, used in `vm://NAME` URLs and as the subdirectory of `data_directory`.
     #[key(default = "local", check = is_valid_name, equivalent = "`brokerName`")]
     #[key(expects = "a name of letters, digits, `.`, `_` and `-` (not only dots)")]
@@ -125,8 +128,12 @@ pub struct EmbeddedBrokerConfig {
     pub update_cluster_clients: bool,
     /// Directory for persistent messages. The broker uses a subdirectory with its own name. A relative path is
     /// resolved against the current directory. If unset, messages are held only in memory.
-    #[key(expects = "a directory path", equivalent = "`dataDirectory`, `persistent`")]
+    #[key(expects = "a directory path", equivalent = "`dataDirectory`")]
     pub data_directory: Option<Setting<PathBuf>>,
+    /// Whether the broker has a store, which `data_directory` or `store.url` gives it. An application with a data source
+    /// must set `false` to keep its messages in memory, because committed messages are then lost on exit.
+    #[key(equivalent = "`persistent`")]
+    pub persistent: Option<bool>,
     /// Whether the broker waits and takes over later if another broker has locked the store. If `false`, a locked
     /// store fails startup.
     #[key(default = false, equivalent = "the opposite of a locker's `failIfLocked`")]
@@ -146,7 +153,21 @@ pub struct EmbeddedBrokerConfig {
     pub replication: Option<Setting<ReplicationConfig>>,
 }
 
+fn is_generated(_: &TableReader<'_>) -> bool {
+    false
+}
+
 impl EmbeddedBrokerConfig {
+    /// Returns the broker's subdirectory of `data_directory`. A generated broker has that of the default name, so that a
+    /// `[broker]` table can take its messages over.
+    pub(crate) fn subdirectory(&self) -> &str {
+        if self.is_generated { "local" } else { &self.name }
+    }
+
+    pub(crate) fn has_store(&self) -> bool {
+        self.data_directory.is_some() || self.store.url.is_some()
+    }
+
     fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
         self.admin.take_if(|address| address.value == "off");
         self.store.fit_segments(table, self.replication.is_some());

@@ -43,7 +43,7 @@ impl EmbeddedBrokerConfig {
             name: self.name.clone(),
             preset: self.preset,
             data_directory: self.data_directory.as_ref().map(|directory| directory.value.clone()),
-            is_persistent: self.data_directory.is_some() || self.store.url.is_some(),
+            is_persistent: self.has_store(),
             redelivery: self.redelivery.clone(),
         });
         configuration.set_table(self);
@@ -67,21 +67,18 @@ fn list(configuration: &Configuration, listing: &mut EffectiveConfig) {
 
 /// Returns the advice for a setting of ActiveMQ that this broker does not need.
 fn advice(path: &[&str]) -> Option<&'static str> {
-    Some(match path {
-        ["broker", "persistent"] => "set `broker.data_directory` to store messages",
-        ["broker", "store", key] => match *key {
-            "directory" => "use `broker.data_directory`",
-            "sync_on_write" => "use `broker.sync_on_write`",
-            "use_nio" => "remove it, because the store always uses positional I/O",
-            "persistent_index" => "remove it, because the index is always written at checkpoints",
-            "max_checkpoint_message_add_size" => {
-                "remove it, because transactions of any size are written incrementally"
-            }
-            "index_bin_size" | "index_key_size" | "index_page_size" => {
-                "remove it, because the index has a fixed layout"
-            }
-            _ => return None,
-        },
+    let ["broker", "store", key] = path else { return None };
+    Some(match *key {
+        "directory" => "use `broker.data_directory`",
+        "sync_on_write" => "use `broker.sync_on_write`",
+        "use_nio" => "remove it, because the store always uses positional I/O",
+        "persistent_index" => "remove it, because the index is always written at checkpoints",
+        "max_checkpoint_message_add_size" => {
+            "remove it, because transactions of any size are written incrementally"
+        }
+        "index_bin_size" | "index_key_size" | "index_page_size" => {
+            "remove it, because the index has a fixed layout"
+        }
         _ => return None,
     })
 }

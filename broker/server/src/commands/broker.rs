@@ -156,6 +156,9 @@ impl Options {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
             let has_database = document.contains(&["broker", "store", "url"]);
             ensure!(!has_database, "--in-memory conflicts with the configured `broker.store.url`");
+            if document.contains(&["data_sources"]) {
+                document.set("broker.persistent", false);
+            }
         } else {
             set_data_directory(&mut document, self.data.as_deref())?;
         }

@@ -1,6 +1,9 @@
 //! Defines the bean for a `[data_sources.NAME]` table, which provides connection pools, an outbox and the store of
 //! its sagas.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use corriere_config::{ConfigError, ConfigErrors, DataSourceConfig};
 use corriere_container::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
@@ -13,15 +16,25 @@ use corriere_database::{DataSource, Dialect, SqlError};
 use sqlx::pool::PoolOptions;
 use sqlx::{Any, Database, Executor};
 
+#[cfg(feature = "postgres")]
+use super::own_pool::OwnPool;
+use super::target;
 use crate::inbox::transaction_arguments;
+use crate::outbox::failover::Failover;
 use crate::outbox::{Outbox, OutboxOptions};
 use crate::saga::SagaStore;
+
+/// The default of `outbox_poll_interval` if sends do not pass through the relay.
+const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
     request: BeanRequest,
-    add_to: fn(BeanInstance, &DataSource, &DataSourceConfig) -> Result<BeanInstance, SqlError>,
+    add_to: AddPool,
 }
+
+type AddPool =
+    fn(BeanInstance, &DataSource, &DataSourceConfig, &Arc<Failover>) -> Result<BeanInstance, SqlError>;
 
 impl PoolType {
     fn of<DB: Database>() -> Self
@@ -30,9 +43,11 @@ impl PoolType {
     {
         Self {
             request: BeanRequest::of::<sqlx::Pool<DB>>(),
-            add_to: |bean, source, table| {
+            add_to: |bean, source, table, failover| {
                 let options = PoolOptions::<DB>::new().max_connections(table.max_connections);
-                Ok(bean.and(Bean::new(source.pool(options.acquire_timeout(table.acquire_timeout))?)))
+                let options =
+                    failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+                Ok(bean.and(Bean::new(source.pool(options)?)))
             },
         }
     }
@@ -104,23 +119,29 @@ fn define_valid(
     if !sagas.is_empty() {
         types.push(BeanRequest::of::<SagaStore>());
     }
-    let options = OutboxOptions {
-        poll_interval: table.outbox_poll_interval,
-        lease: table.outbox_lease,
-        inbox_retention: table.inbox_retention,
+    #[cfg(feature = "postgres")]
+    let own_pool = OwnPool::of(plan);
+    #[cfg(feature = "postgres")]
+    let pools: Vec<_> = match own_pool {
+        Some(_) => vec![PoolType::of::<Any>()],
+        None => pools,
     };
-    let table = table.clone();
+    let (table, target) = (table.clone(), target::describe(plan, factory));
     let build = async move {
-        let outbox = Outbox::start(source.clone(), factory, options.clone(), clock.clone())
-            .await
-            .map_err(build_error)?;
-        let outbox = Bean::new(outbox);
-        let bean =
+        let (target, failover) = (target(), Arc::<Failover>::default());
+        let options = outbox_options(&table, target.queues.is_some());
+        let outbox =
+            Outbox::start(source.clone(), target, Arc::clone(&failover), options.clone(), clock.clone());
+        let outbox = Bean::new(outbox.await.map_err(BeanBuildError::Constructor)?);
+        let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&outbox, Some(|it| it));
-        let mut bean = pools
-            .iter()
-            .try_fold(bean, |bean, pool| (pool.add_to)(bean, &source, &table))
-            .map_err(build_error)?;
+        for pool in &pools {
+            bean = (pool.add_to)(bean, &source, &table, &failover).map_err(build_error)?;
+        }
+        #[cfg(feature = "postgres")]
+        if let Some(pool) = own_pool {
+            bean = pool.add_to(bean, &source, &failover).await.map_err(build_error)?;
+        }
         let mut store = None;
         if !sagas.is_empty()
             && let Some(pool) = bean.cloned::<sqlx::AnyPool>()
@@ -141,4 +162,17 @@ fn define_valid(
         }))
     };
     Ok((types, Box::new(|_| Box::pin(build))))
+}
+
+fn outbox_options(table: &DataSourceConfig, is_direct: bool) -> OutboxOptions {
+    let is_default = table.explicit.get("outbox_poll_interval").is_none();
+    OutboxOptions {
+        poll_interval: if is_direct && is_default {
+            DIRECT_POLL_INTERVAL
+        } else {
+            table.outbox_poll_interval
+        },
+        lease: table.outbox_lease,
+        inbox_retention: table.inbox_retention,
+    }
 }

@@ -1,16 +1,33 @@
-//! The data source that an application gets if it defines none.
+//! The data source and the queues that an application gets if it defines none.
 
 use std::path::Path;
 
-use corriere_config::Document;
+use corriere_config::{ConfigError, Configuration, DataSourceConfig, Document};
 use corriere_container::application::ConfigNotice;
 use corriere_container::extension::Draft;
 use corriere_container::listener::ListenerDef;
+use corriere_core::ConnectionFactory;
+use corriere_database::{DataSource, Dialect};
 
 /// The URL of the data source that an application gets if it has sagas but no data source.
 pub(super) const SAGA_DATABASE_KEY: &str = "data_sources.sagas.url";
 
 pub(super) fn add(draft: &mut Draft<'_>) {
+    add_data_source(draft);
+    if draft.document.contains(&["data_sources"]) {
+        add_queues(draft);
+    }
+}
+
+fn add_data_source(draft: &mut Draft<'_>) {
+    let document = &mut draft.document;
+    // A broker's process may have the variable for its store.
+    if !document.contains(&["data_sources"])
+        && !document.contains(&["broker"])
+        && document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
+    {
+        document.set("data_sources.database.url", "${env:DATABASE_URL}");
+    }
     if needs_saga_database(draft.listeners, &draft.document) {
         let provider = draft.document.read_partial(draft.listener_ids).0.local_provider;
         let directory = provider.and_then(|provider| provider.data_directory);
@@ -18,6 +35,57 @@ pub(super) fn add(draft: &mut Draft<'_>) {
         draft.document.set(SAGA_DATABASE_KEY, url.clone());
         draft.notices.push(ConfigNotice::default_saga_database(url));
     }
+}
+
+/// Puts the queues into the only data source, if that is PostgreSQL and the application names no broker.
+fn add_queues(draft: &mut Draft<'_>) {
+    let (configuration, _) = draft.document.read_partial(draft.listener_ids);
+    let has_broker = !draft.factories.is_empty()
+        || draft.document.contains(&["broker"])
+        || draft.document.contains(&["connection_factories"]);
+    match only_postgres_source(&configuration) {
+        _ if draft.is_test => {}
+        Some(table) if !has_broker => match queue_factory(table) {
+            Ok(factory) => draft.factories.push(("default".to_owned(), factory)),
+            Err(error) => draft.problems.push(error),
+        },
+        _ => {
+            for schema in configuration.data_sources.values().filter_map(|table| table.queue_schema.as_ref())
+            {
+                let reason = "the queues are in a data source only if it is the only one, is PostgreSQL, and there is \
+                    neither `[broker]` nor a connection factory; a factory's URL has the option `postgres.schema`";
+                draft.problems.push(ConfigError::Invalid {
+                    location: schema.location.clone(),
+                    reason: reason.to_owned(),
+                });
+            }
+        }
+    }
+}
+
+fn only_postgres_source(configuration: &Configuration) -> Option<&DataSourceConfig> {
+    let [table] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return None };
+    // The data source's bean reports an invalid URL.
+    let source = DataSource::from_url(&table.url.value.0).ok()?;
+    (source.dialect() == Dialect::Postgres).then_some(table)
+}
+
+fn queue_factory(table: &DataSourceConfig) -> Result<ConnectionFactory, ConfigError> {
+    let (url, location) = match &table.queue_schema {
+        Some(schema) => {
+            (with_options(&table.url.value.0, &format!("postgres.schema={}", schema.value)), &schema.location)
+        }
+        None => (table.url.value.0.to_string(), &table.url.location),
+    };
+    let invalid = |reason: String| ConfigError::Invalid { location: location.clone(), reason };
+    let factory = ConnectionFactory::from_url(&url).map_err(|error| invalid(error.to_string()))?;
+    factory.provider().map_err(|error| invalid(error.to_string()))?;
+    Ok(factory)
+}
+
+/// Appends `options` to the query of `url`.
+pub(super) fn with_options(url: &str, options: &str) -> String {
+    format!("{url}{}{options}", if url.contains('?') { '&' } else { '?' })
 }
 
 /// Returns whether the application has sagas but no data source.

@@ -1,12 +1,86 @@
 //! What the test kit may do to the SQL features beyond the public API.
 
+use std::error::Error as StdError;
 use std::path::PathBuf;
 
+use corriere_config::Document;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::harness;
+use corriere_core::ConnectionId;
+use corriere_database::{DataSource, Dialect, SqlError};
+use sha2::{Digest, Sha256};
+use sqlx::{Connection, Executor};
 
-use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, saga_database_url};
+use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, saga_database_url, with_options};
 use crate::saga::{SagaStore, assume_caught_up};
+
+/// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
+#[derive(Debug)]
+pub struct TestSchema {
+    source: DataSource,
+    name: String,
+}
+
+impl TestSchema {
+    /// Gives each PostgreSQL data source of `document` a new schema, unless its URL has a `search_path`.
+    ///
+    /// # Errors
+    /// Fails if a database is unreachable, or its user may not create a schema.
+    pub async fn create_for(document: &mut Document) -> Result<Vec<Self>, SqlError> {
+        let mut schemas = Vec::new();
+        for (key, url) in document.text_in_each("data_sources", "url") {
+            let Ok(source) = DataSource::from_url(&url) else { continue };
+            if source.dialect() != Dialect::Postgres || url.contains("search_path") {
+                continue;
+            }
+            let digest = Sha256::digest(ConnectionId::unique().as_str());
+            let name = format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
+            // Without a table of versions in the new schema, the application would find the tables in `public`.
+            let create = format!(
+                "CREATE SCHEMA {name}; \
+                 CREATE TABLE {name}.corriere_schema (component TEXT PRIMARY KEY, version BIGINT NOT NULL)"
+            );
+            run(&source, &create).await?;
+            // Extensions are usually installed in `public`.
+            let options = format!("options[search_path]={name},public&application_name={name}");
+            document.set(key, with_options(&url, &options));
+            schemas.push(Self { source, name });
+        }
+        Ok(schemas)
+    }
+
+    fn remove(&self) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        let name = &self.name;
+        // The test's connections may still have open transactions.
+        let drop = format!(
+            "SET lock_timeout = '10s'; \
+             SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE application_name = '{name}'; \
+             DROP SCHEMA {name} CASCADE"
+        );
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // The first attempt can deadlock with a task that has connected again.
+        if runtime.block_on(run(&self.source, &drop)).is_err() {
+            runtime.block_on(run(&self.source, &drop))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for TestSchema {
+    fn drop(&mut self) {
+        // The test's own runtime is about to end, and cannot be blocked on from within.
+        if let Ok(Err(error)) = std::thread::scope(|scope| scope.spawn(|| self.remove()).join()) {
+            tracing::warn!(schema = self.name, %error, "cannot drop the test's schema");
+        }
+    }
+}
+
+async fn run(source: &DataSource, statements: &str) -> Result<(), SqlError> {
+    let mut connection = source.connect().await?;
+    let result = connection.execute(Dialect::Postgres.sql(statements)).await;
+    _ = connection.close().await;
+    result.map(drop).map_err(source.error("manage the test's schema in"))
+}
 
 /// If the application has sagas but no data source, puts their database into the directory that `directory` returns.
 pub fn place_saga_database(

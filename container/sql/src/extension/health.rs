@@ -68,18 +68,23 @@ impl HealthIndicator for DataSources {
 }
 
 async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
-    match (tokio::time::timeout(timeout, outbox.is_idle()).await, outbox.last_status().failing) {
-        (Ok(Ok(_)), 0) => ComponentHealth::UP,
-        (Ok(Ok(_)), failing) => ComponentHealth::new(
-            HealthStatus::Degraded,
-            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`"),
-        ),
-        (Ok(Err(error)), _) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
-        (Err(_), _) => ComponentHealth::new(
-            HealthStatus::Down,
-            format!("the database did not respond within {timeout:?} (`management.health_timeout`)"),
-        ),
+    let failure = match tokio::time::timeout(timeout, outbox.probe()).await {
+        Ok(result) => result.err().map(|error| error.to_string()),
+        Err(_) => {
+            Some(format!("the database did not respond within {timeout:?} (`management.health_timeout`)"))
+        }
+    };
+    if let Some(detail) = failure {
+        return ComponentHealth::new(HealthStatus::Down, detail);
     }
+    let detail = match (outbox.succeeding_broker(), outbox.last_status().failing) {
+        (None, 0) => return ComponentHealth::UP,
+        (None, failing) => {
+            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`")
+        }
+        (Some(broker), _) => format!("another application has moved the database to the broker `{broker}`"),
+    };
+    ComponentHealth::new(HealthStatus::Degraded, detail)
 }
 
 #[cfg(feature = "metrics")]

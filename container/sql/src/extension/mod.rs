@@ -5,7 +5,10 @@ mod defaults;
 pub mod harness;
 mod health;
 mod listeners;
+#[cfg(feature = "postgres")]
+mod own_pool;
 mod publishers;
+mod target;
 
 use async_trait::async_trait;
 use corriere_config::ConfigErrors;
@@ -15,6 +18,8 @@ use corriere_container::extension::{
     Startup,
 };
 
+#[cfg(feature = "postgres")]
+pub use self::own_pool::UsePgPool;
 use self::publishers::Publishers;
 
 struct Sql;

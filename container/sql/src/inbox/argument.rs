@@ -1,5 +1,7 @@
 //! Extracts the [`Inbox`] argument of a handler.
 
+use std::sync::Arc;
+
 use corriere_container::beans::{BeanArgument, BeanRequest};
 use corriere_container::listener::{FromDelivery, Invocation, ListenerDef, ListenerError};
 use corriere_core::Delivery;
@@ -22,7 +24,9 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
         UnitOfWork::check(invocation, &outbox)?;
         let messages = invocation.deliveries().iter().map(Delivery::message).collect();
         let (inbox, transaction) =
-            Self::begin(&pool, invocation.listener(), messages).await.map_err(begin_error)?;
+            Self::begin(&pool, Arc::clone(outbox.route()), invocation.listener(), messages)
+                .await
+                .map_err(begin_error)?;
         UnitOfWork::new(invocation, outbox).with_transaction(transaction).join(invocation);
         Ok(inbox)
     }

@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use corriere_core::Message;
+use corriere_core::{Delivery, Message};
 use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
 use sqlx::{Any, Pool, Transaction};
@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 pub(crate) use self::argument::{begin_error, transaction_arguments};
 pub(crate) use self::deadlock::TrackResponder;
 pub(crate) use self::unit_of_work::UnitOfWork;
-use crate::outbox::{BeginWrite, Driver, keys, send};
+use crate::outbox::{BeginWrite, Driver, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
@@ -27,7 +27,7 @@ use crate::outbox::{BeginWrite, Driver, keys, send};
 /// transaction has already inserted the message's deduplication key. If the handler returns `Ok`, the
 /// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
 /// message. Otherwise it rolls back. A message whose key is already recorded is acknowledged without calling
-/// the handler.
+/// the handler. If the queues are in the same PostgreSQL database, that one commit also sends and acknowledges.
 ///
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
@@ -68,6 +68,9 @@ pub enum InboxError {
         "the database rolled back the inbox transaction after a failed statement; the handler must not ignore SQL errors"
     )]
     RolledBack,
+    /// The connection to the queues has ended while the handler was running, so the message will be delivered again.
+    #[error("the lease on the message has ended, so the inbox transaction was rolled back")]
+    LeaseLost,
     /// The database is unreachable or rejected a statement.
     #[error("the inbox transaction failed: {0}")]
     Database(#[from] sqlx::Error),
@@ -75,8 +78,25 @@ pub enum InboxError {
 
 /// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the transaction back.
 pub(crate) trait InboxTransaction: Debug + Send + Sync {
-    /// Writes `sends` to the outbox and commits.
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>>;
+    /// Writes the sends and commits.
+    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>>;
+}
+
+/// What a handler has done to the broker, which commits with its transaction.
+#[derive(Debug)]
+pub(crate) struct Work<'a> {
+    pub(crate) sends: Vec<Arc<Message>>,
+    /// The messages that it has processed.
+    pub(crate) deliveries: &'a [Delivery],
+}
+
+/// Commits the transaction that has processed `deliveries`.
+pub(crate) async fn commit<DB: Driver>(
+    route: &Route,
+    transaction: Transaction<'static, DB>,
+    deliveries: &[Delivery],
+) -> Result<(), InboxError> {
+    if route.commit(transaction, deliveries).await? { Ok(()) } else { Err(InboxError::LeaseLost) }
 }
 
 impl<DB: Driver> Inbox<DB> {
@@ -85,6 +105,7 @@ impl<DB: Driver> Inbox<DB> {
     /// transaction ends.
     async fn begin(
         pool: &Pool<DB>,
+        route: Arc<Route>,
         listener: &str,
         messages: Vec<&Message>,
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
@@ -99,27 +120,29 @@ impl<DB: Driver> Inbox<DB> {
         }
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
-        Ok((inbox, Box::new(OpenTransaction { transaction, listener, key: keys.pop().unwrap_or_default() })))
+        let key = keys.pop().unwrap_or_default();
+        Ok((inbox, Box::new(OpenTransaction { transaction, route, listener, key })))
     }
 }
 
 #[derive(Debug)]
 struct OpenTransaction<DB: Driver> {
     transaction: Arc<Mutex<Transaction<'static, DB>>>,
+    route: Arc<Route>,
     listener: String,
     key: String,
 }
 
 impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
-        let Self { transaction, listener, key } = *self;
+    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
+        let Self { transaction, route, listener, key } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
             verify_open::<DB>(&mut transaction, &listener, &key).await?;
-            for message in sends {
-                send::insert::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
+            for message in work.sends {
+                route.send::<DB>(&mut transaction, Arc::unwrap_or_clone(message), None).await?;
             }
-            Ok(transaction.commit().await?)
+            commit(&route, transaction, work.deliveries).await
         })
     }
 }

@@ -12,7 +12,8 @@ use corriere_templates::requests;
 use parking_lot::Mutex;
 
 use super::deadlock::{Writer, is_awaited_by_writer};
-use super::{Inbox, InboxTransaction};
+use super::{Inbox, InboxError, InboxTransaction, Work};
+use crate::outbox::failover::is_read_only;
 use crate::outbox::{Driver, Outbox};
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
@@ -143,10 +144,23 @@ impl Participant for Slot {
         }
         let sends = sends.finish();
         let has_sends = !sends.is_empty();
-        transaction.commit(sends).await?;
+        transaction
+            .commit(Work { sends, deliveries: invocation.deliveries() })
+            .await
+            .map_err(commit_error)?;
         if has_sends {
-            outbox.wake();
+            outbox.announce_sends();
         }
         Ok(())
     }
+}
+
+/// A broken connection counts as an attempt, because a slow handler can be its cause.
+fn commit_error(error: InboxError) -> ListenerError {
+    let is_outage = match &error {
+        InboxError::LeaseLost => true,
+        InboxError::Database(error) => is_read_only(error),
+        _ => false,
+    };
+    if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::begin::BeginWrite;
 use super::relay::{RESPONSE_TIMEOUT, Relay};
-use super::send::{NewRow, new_row};
+use super::row::{self, NewRow};
 use super::{delay, keys};
 
 #[async_trait]
@@ -74,7 +74,9 @@ impl Relay {
         let now = self.tables.clock.now();
         for message in messages {
             let due = delay::due_time(&message, now).unwrap_or(now);
-            let NewRow { key, destination, group, encoded } = new_row(Arc::unwrap_or_clone(message), None)?;
+            let mut message = Arc::unwrap_or_clone(message);
+            row::prepare(&mut message)?;
+            let NewRow { key, destination, group, encoded } = NewRow::of(&message, None)?;
             let query = sqlx::query(self.tables.dialect.sql(insert)).bind(column(due));
             query.bind(key).bind(destination).bind(group).bind(encoded).execute(&mut *transaction).await?;
         }

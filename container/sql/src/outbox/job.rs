@@ -1,4 +1,4 @@
-//! Keeps a job's progress in `corriere_jobs`, and sends its occurrences through the outbox.
+//! Keeps a job's progress in `corriere_jobs`, and sends each occurrence in the transaction that claims it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use sqlx::{Any, SqlStr};
 use super::begin::BeginWrite;
 use super::relay::Relay;
 use super::tables::{max_lease_millis, millis};
-use super::{Outbox, keys, send};
+use super::{Outbox, keys};
 
 impl JobStores for Outbox {
     fn job_store(&self, queue: Destination) -> Arc<dyn JobStore> {
@@ -60,7 +60,7 @@ impl JobStore for JobRow {
         set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
         let mut transaction = self.relay.writers.begin_write().await?;
         // The row is locked last, so that a process that freezes is unlikely to hold up the others.
-        send::insert::<Any>(&mut transaction, message, Some(&self.name)).await?;
+        self.relay.route.send::<Any>(&mut transaction, message, Some(&self.name)).await?;
         let update =
             sqlx::query(self.sql("UPDATE corriere_jobs SET claimed = ? WHERE job = ? AND claimed = ?"));
         let update = update.bind(column(occurrence)).bind(&self.name).bind(column(previous));
@@ -68,7 +68,7 @@ impl JobStore for JobRow {
             return Ok(transaction.rollback().await?);
         }
         transaction.commit().await?;
-        self.relay.wakeup.notify_one();
+        self.relay.announce_sends();
         Ok(())
     }
 

@@ -3,6 +3,8 @@
 use corriere_core::Message;
 use corriere_core::message::{BINARY_KEY, GROUP_ID};
 use sha2::{Digest, Sha256};
+use sqlx::Row;
+use sqlx::any::AnyRow;
 
 /// The name of the message property that holds an outbox row's key. If a row is published twice, the two
 /// messages have different `JMSMessageID`s but the same key.
@@ -44,6 +46,12 @@ pub(crate) fn bounded(text: String) -> String {
         return text;
     }
     format!("{:02x?}", &Sha256::digest(text)[..]).replace(", ", "")
+}
+
+/// Reads a key column, which is binary in MySQL and text in the other databases.
+pub(crate) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
+    row.try_get(index)
+        .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
 }
 
 /// Prefixes `key` with the message's destination, so that copies of a message on different destinations get

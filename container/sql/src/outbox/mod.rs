@@ -1,18 +1,25 @@
 //! The transactional outbox.
 
 pub(crate) mod begin;
+pub(crate) mod broker_record;
 mod delay;
 mod delay_store;
 mod driver;
+pub(crate) mod failover;
 mod holds;
 mod job;
 pub(crate) mod keys;
 mod publish;
+#[cfg_attr(not(feature = "postgres"), path = "no_queues.rs")]
+mod queues;
 mod relay;
-pub(crate) mod send;
+mod route;
+pub(crate) mod row;
+mod send;
 mod tables;
 mod withdraw;
 
+use std::error::Error as StdError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -21,25 +28,40 @@ use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{DataSource, Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
+use sqlx::Any;
 use sqlx::pool::PoolOptions;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::begin::BeginWrite;
+use self::broker_record::{BrokerName, BrokerRecord};
 pub use self::driver::Driver;
-use self::holds::Holds;
+use self::failover::Failover;
 pub use self::keys::MESSAGE_KEY;
-pub use self::relay::OutboxOptions;
+pub(crate) use self::queues::Queues;
+pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;
+pub(crate) use self::route::Route;
 pub use self::send::SendInTransaction;
 pub use self::tables::OutboxStatus;
 use self::tables::{SCHEMA, Tables};
+
+/// The broker that an outbox feeds.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) factory: ConnectionFactory,
+    /// The queues of `factory`, if transactions insert into them directly.
+    pub(crate) queues: Option<Queues>,
+    /// What the database records about the broker, or `None` under the test kit.
+    pub(crate) name: Option<BrokerName>,
+}
 
 /// Publishes the messages that committed transactions have written to a database.
 ///
 /// An application creates this bean for each `[data_sources.NAME]` table. Every row is published at least once,
 /// and the rows of a message group are published in order. Any number of processes can share the database.
+/// If the queues are in the same PostgreSQL database, transactions insert their messages there, and the outbox stays empty.
 ///
 /// Dropping the outbox stops the relay immediately. All async methods are cancel safe.
 #[derive(Debug)]
@@ -50,40 +72,52 @@ pub struct Outbox {
 
 impl Outbox {
     /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task that
-    /// publishes the outbox's messages through `factory`. The relay has two database connections of its own,
+    /// publishes the outbox's messages to `target`. The relay has two database connections of its own,
     /// so that a busy application cannot starve it. It publishes nothing until [`Outbox::open`].
     ///
     /// # Errors
-    /// Fails if the database is unreachable, a privilege is missing, or the schema was created by a newer
-    /// version of Corriere.
+    /// Fails if the database is unreachable or feeds another broker, a privilege is missing, or the schema was created by a
+    /// newer version of Corriere.
     pub(crate) async fn start(
         source: DataSource,
-        factory: ConnectionFactory,
+        target: Target,
+        failover: Arc<Failover>,
         options: OutboxOptions,
         clock: Clock,
-    ) -> Result<Self, SqlError> {
+    ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
         SCHEMA.migrate(&source).await?;
+        let pool = |size| {
+            source.pool(failover.guard(source.dialect(), PoolOptions::<Any>::new().max_connections(size)))
+        };
+        let (own, writers) = (pool(2)?, pool(4)?);
         let tables = Tables {
-            pool: source.pool(PoolOptions::new().max_connections(2))?,
+            pool: own,
             dialect: source.dialect(),
             clock,
             holder: ConnectionId::unique().to_string(),
             average_size: AtomicUsize::new(0),
         };
         tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
+        if let Some(queues) = &target.queues {
+            queues.migrate().await?;
+        }
+        let broker = match target.name {
+            Some(name) => Some(BrokerRecord::register(name, source.clone(), writers.clone()).await?),
+            None => None,
+        };
         let relay = Arc::new(Relay {
-            writers: source.pool(PoolOptions::new().max_connections(4))?,
+            route: Route::new(source.dialect(), target.factory, target.queues),
             source,
             tables,
-            factory,
+            writers,
+            broker,
+            failover,
             options,
             wakeup: Notify::new(),
-            opened: CancellationToken::new(),
-            holds: Holds::default(),
             stop: CancellationToken::new(),
             last_status: Mutex::default(),
         });
-        relay.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
+        relay.route.factory.add_delay_store(Arc::<Relay>::downgrade(&relay));
         outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
         Ok(Self { relay, task: Mutex::new(Some(task)) })
@@ -91,23 +125,42 @@ impl Outbox {
 
     /// Lets the relay publish. Call this method once the application's subscriptions exist.
     pub(crate) fn open(&self) {
-        self.relay.opened.cancel();
+        self.relay.route.opened.cancel();
     }
 
     /// Treats the rows that `listener` would receive from `source` as rejected, until [`Outbox::release_rows_for`].
     pub(crate) fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
-        self.relay.holds.add(listener, source);
+        self.relay.route.holds.add(listener, source);
     }
 
     /// Lets the rows that were held for `listener` succeed at their next retry.
     pub(crate) fn release_rows_for(&self, listener: &str) {
-        self.relay.holds.remove(listener);
+        self.relay.route.holds.remove(listener);
+    }
+
+    pub(crate) fn route(&self) -> &Arc<Route> {
+        &self.relay.route
+    }
+
+    /// Call this method after the commit of a transaction that has used [`Route::send`].
+    pub(crate) fn announce_sends(&self) {
+        self.relay.announce_sends();
+    }
+
+    /// Fails if the database is unreachable or read-only.
+    pub(crate) async fn probe(&self) -> Result<(), SqlError> {
+        self.relay.probe().await.map_err(self.relay.source.error("write to"))
+    }
+
+    /// Returns the broker to which another application has moved the database.
+    pub(crate) fn succeeding_broker(&self) -> Option<String> {
+        self.relay.broker.as_ref()?.successor()
     }
 
     /// Returns the connection factory that the relay publishes through.
     #[must_use]
     pub fn connection_factory(&self) -> &ConnectionFactory {
-        &self.relay.factory
+        &self.relay.route.factory
     }
 
     /// Returns the kind of database.
@@ -151,6 +204,9 @@ impl Outbox {
         let task = self.task.lock().take();
         if let Some(task) = task {
             _ = task.await;
+        }
+        if let Some(broker) = &self.relay.broker {
+            broker.release().await;
         }
         self.relay.tables.pool.close().await;
         self.relay.writers.close().await;

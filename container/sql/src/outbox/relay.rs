@@ -1,11 +1,11 @@
-//! The outbox's background tasks, which publish pending messages, measure the publishing lag and delete old
-//! inbox keys.
+//! The outbox's background tasks, which publish pending messages, measure the publishing lag, delete old inbox keys
+//! and watch the database.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Session};
+use corriere_core::{AcknowledgeMode, Connection, Session};
 use corriere_database::DataSource;
 use parking_lot::Mutex;
 use sqlx::AnyPool;
@@ -13,8 +13,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::holds::Holds;
+use super::broker_record::{BrokerRecord, RENEWAL_INTERVAL};
+use super::failover::Failover;
 use super::publish::publish;
+use super::route::Route;
 use super::tables::{OutboxStatus, Tables};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,14 +30,14 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
-pub struct OutboxOptions {
+pub(crate) struct OutboxOptions {
     /// How often an idle relay checks for committed rows.
-    pub poll_interval: Duration,
+    pub(crate) poll_interval: Duration,
     /// How long other application instances wait before they take over the messages that a crashed relay was
     /// sending.
-    pub lease: Duration,
+    pub(crate) lease: Duration,
     /// How long the inbox remembers the key of a processed message.
-    pub inbox_retention: Duration,
+    pub(crate) inbox_retention: Duration,
 }
 
 #[derive(Debug)]
@@ -45,12 +47,12 @@ pub(super) struct Relay {
     /// The connections for delayed sends and jobs. They must not starve the relay, and the application's handlers
     /// may be holding all of their own.
     pub(super) writers: AnyPool,
-    pub(super) factory: ConnectionFactory,
+    pub(super) route: Arc<Route>,
+    /// `None` under the test kit.
+    pub(super) broker: Option<BrokerRecord>,
+    pub(super) failover: Arc<Failover>,
     pub(super) options: OutboxOptions,
     pub(super) wakeup: Notify,
-    /// Cancelled when the relay may begin to publish.
-    pub(super) opened: CancellationToken,
-    pub(super) holds: Holds,
     pub(super) stop: CancellationToken,
     pub(super) last_status: Mutex<OutboxStatus>,
 }
@@ -64,12 +66,31 @@ struct PublisherState {
 
 impl Relay {
     pub(super) async fn run(self: Arc<Self>) {
-        tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(self.maintain()));
+        let background = async { tokio::join!(self.maintain(), self.watch()) };
+        tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(background));
+    }
+
+    /// Makes the relay publish the rows of a transaction that has just committed, if it needs the relay.
+    pub(super) fn announce_sends(&self) {
+        if !self.route.is_direct() {
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Fails if the database cannot be written.
+    pub(super) async fn probe(&self) -> sqlx::Result<()> {
+        let result = self.tables.probe().await;
+        self.failover.observe(&result);
+        result
     }
 
     async fn publish_until_stopped(&self) {
-        self.stop.run_until_cancelled(self.opened.cancelled()).await;
         let (mut state, mut is_failing) = (PublisherState::default(), false);
+        self.stop.run_until_cancelled(self.route.opened.cancelled()).await;
+        if !self.route.is_direct() && self.broker.as_ref().is_some_and(|broker| !broker.is_embedded()) {
+            // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
+            _ = self.stop.run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state))).await;
+        }
         while !self.stop.is_cancelled() {
             let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);
             let result = timeout(limit, self.publish_batch(&mut state)).await;
@@ -107,9 +128,13 @@ impl Relay {
         let Some(session) = session? else { return Ok(false) };
         state.suspended.retain(|(_, since)| since.elapsed() < self.options.lease);
         let skipped = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
-        let Some(rows) = self.tables.claim(self.options.lease, skipped).await? else { return Ok(false) };
+        let broker = self.broker.as_ref().map(BrokerRecord::expected);
+        let Some(rows) = self.tables.claim(self.options.lease, broker, skipped).await? else {
+            return Ok(false);
+        };
         let has_rows = !rows.is_empty();
-        let result = publish(&session, rows, &self.holds, self.options.lease, self.tables.clock.now()).await;
+        let result =
+            publish(&session, rows, &self.route.holds, self.options.lease, self.tables.clock.now()).await;
         if let Some((first_id, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");
@@ -129,13 +154,44 @@ impl Relay {
         if !self.tables.has_due_rows().await? {
             return Ok(None);
         }
-        if !state.broker.as_ref().is_some_and(|(_, session)| session.is_open()) {
-            // A client id is exclusive, so the relay must not compete with the application for it.
-            let connection = self.factory.clone().without_client_id().create_connection().await?;
-            let session = connection.create_session(AcknowledgeMode::Auto).await?;
-            state.broker = Some((connection, session));
+        Ok(Some(self.session(state).await?))
+    }
+
+    async fn session(&self, state: &mut PublisherState) -> Result<Session, corriere_core::Error> {
+        if let Some((_, session)) = &state.broker
+            && session.is_open()
+        {
+            return Ok(session.clone());
         }
-        Ok(state.broker.as_ref().map(|(_, session)| session.clone()))
+        // A client id is exclusive, so the relay must not compete with the application for it.
+        let connection = self.route.factory.clone().without_client_id().create_connection().await?;
+        let session = connection.create_session(AcknowledgeMode::Auto).await?;
+        state.broker = Some((connection, session.clone()));
+        Ok(session)
+    }
+
+    /// Periodically checks that the database can be written, and that it still feeds this application's broker.
+    async fn watch(&self) {
+        let Some(broker) = &self.broker else { return };
+        let mut is_failing = false;
+        loop {
+            sleep(if broker.is_embedded() { RENEWAL_INTERVAL } else { MAINTENANCE_INTERVAL }).await;
+            let round = async {
+                self.probe().await?;
+                broker.refresh().await
+            };
+            let result = timeout(RESPONSE_TIMEOUT, round).await;
+            let result = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
+            match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
+                (Err(error), false) => {
+                    tracing::warn!(database = %self.source, %error, "cannot write to the database");
+                }
+                (Ok(()), true) => {
+                    tracing::info!(database = %self.source, "the database accepts writes again");
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Periodically measures the outbox lag and deletes expired inbox keys. Runs independently of publishing, so

@@ -35,6 +35,10 @@ pub(super) const SCHEMA: Schema = Schema {
             "CREATE TABLE IF NOT EXISTS corriere_jobs (job {key} PRIMARY KEY, claimed BIGINT NOT NULL, \
              completed BIGINT NOT NULL, failed BIGINT NOT NULL, holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
         ],
+        &[
+            "ALTER TABLE corriere_outbox_lease ADD COLUMN broker {key} NOT NULL DEFAULT ''",
+            "ALTER TABLE corriere_outbox_lease ADD COLUMN broker_renewed_at BIGINT NOT NULL DEFAULT 0",
+        ],
     ],
 };
 
@@ -105,21 +109,35 @@ impl Tables {
         Ok(sqlx::query(select).bind(self.now()).fetch_optional(&self.pool).await?.is_some())
     }
 
-    /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the
-    /// `skipped` destinations. Returns `None` if another relay holds the lease.
+    /// Fails if the database cannot be written. Changes no rows.
+    pub(super) async fn probe(&self) -> sqlx::Result<()> {
+        if self.dialect == Dialect::Sqlite {
+            // A write would wait for the running handler.
+            return self.has_due_rows().await.map(drop);
+        }
+        self.pool.execute("UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0").await.map(drop)
+    }
+
+    /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the `skipped`
+    /// destinations. Returns `None` if another relay holds the lease, or if the database has recorded another `broker`.
     pub(super) async fn claim(
         &self,
         lease: Duration,
+        broker: Option<String>,
         skipped: Vec<String>,
     ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
         let mut connection = self.pool.acquire().await?;
-        let acquire = "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {now} + ? \
-                       WHERE holder = ? OR expires_at NOT BETWEEN {now} AND {now} + ?";
-        let acquire = sqlx::query(self.dialect.sql(acquire))
+        let acquire = format!(
+            "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
+             WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
+            if broker.is_some() { "AND broker = ?" } else { "" }
+        );
+        let acquire = sqlx::query(self.dialect.sql(&acquire))
             .bind(&self.holder)
             .bind(millis(lease))
             .bind(&self.holder)
             .bind(max_lease_millis(lease));
+        let acquire = broker.into_iter().fold(acquire, Query::bind);
         if acquire.execute(&mut *connection).await?.rows_affected() == 0 {
             return Ok(None);
         }

@@ -13,13 +13,13 @@ use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
 
 use super::keys;
 use super::relay::Relay;
-use super::send::WITHDRAWAL;
+use super::row::WITHDRAWAL;
 
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RunningOutbox for Relay {
     fn publishes_to(&self, factory: &ConnectionFactory) -> bool {
-        let brokers = self.factory.broker_urls();
+        let brokers = self.route.factory.broker_urls();
         !self.tables.pool.is_closed() && factory.broker_urls().iter().any(|url| brokers.contains(url))
     }
 
@@ -46,8 +46,8 @@ impl Relay {
         let session = Session::current()?;
         let is_writer = self.tables.dialect == Dialect::Sqlite
             && session.is_capturing()
-            && session.connection().factory().is_same(&self.factory)
-            && outboxes::publishing_to(&self.factory).len() == 1;
+            && session.connection().factory().is_same(&self.route.factory)
+            && outboxes::publishing_to(&self.route.factory).len() == 1;
         let has_scheduler = session.connection().capabilities().has(Capability::Scheduling);
         if is_writer && !has_scheduler { Some(session) } else { None }
     }

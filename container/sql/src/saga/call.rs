@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::store::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
-use corriere_core::{DiscardReason, Message, SendOptions, Timestamp};
+use corriere_core::{DiscardReason, Message, SendOptions, Timestamp, dead_letter};
 use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
@@ -16,7 +16,7 @@ use super::admission::{Admission, SagaRole, SagaRoute, admit};
 use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::state::{check_version, read_state, write_state};
 use super::{Saga, SagaState, TimeoutChange};
-use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
+use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, Work, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
 use corriere_container::listener::{BoxFuture, FromDelivery, Invocation, ListenerError, Outcome};
@@ -326,6 +326,10 @@ impl SagaCall {
         let queue = listener.timeout_queue(method).ok_or_else(|| refuse("its queue has an invalid name"))?;
         let mut message = timeout_message(json, invocation.message());
         let _span = listener.send_chain.run(&queue, &mut message)?;
+        dead_letter::remove_send_instructions(&mut message);
+        message.headers_mut().destination = Some(queue.clone());
+        let connection = invocation.session().connection();
+        connection.factory().check_send(&message).map_err(|error| refuse(&error.to_string()))?;
         Ok(instance.set_timeout(method, &queue, due_at, message)?)
     }
 
@@ -363,10 +367,10 @@ struct CountedStep {
 }
 
 impl InboxTransaction for CountedStep {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
+    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
         let Self { step, saga, kind } = *self;
         Box::pin(async move {
-            step.commit(sends).await?;
+            step.commit(work).await?;
             count(saga, kind);
             Ok(())
         })

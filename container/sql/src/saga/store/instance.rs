@@ -9,8 +9,9 @@ use sqlx::{Any, AnyConnection, Row};
 
 use super::envelope::{self, Envelope, deduplication_key};
 use super::record::{Event, EventKind, Queued, Record, Status};
-use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, copy_to_outbox, reschedule, text};
-use crate::outbox::{Driver, keys, send};
+use super::tables::{HELD_ROW, RESEND_INTERVAL, TIMEOUT_PREFIX, blob, reschedule, send_copy};
+use crate::outbox::keys::{self, text};
+use crate::outbox::{Driver, Route, row};
 
 /// The number of messages that one instance can queue. Each step reads and writes their list.
 pub const MAX_QUEUED_MESSAGES: usize = 10_000;
@@ -56,6 +57,23 @@ enum Change {
     Send(String),
     Reschedule(String, Timestamp),
     Delete(String),
+}
+
+impl Change {
+    fn due_at(&self) -> Option<Timestamp> {
+        match self {
+            Self::Hold { due_at, .. } | Self::Reschedule(_, due_at) => Some(*due_at),
+            Self::Send(_) | Self::Delete(_) => None,
+        }
+    }
+}
+
+/// What the background tasks must learn once the changes to an instance have committed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Saved {
+    pub(super) has_sent: bool,
+    /// The earliest due time that was written.
+    pub(super) first_due: Option<Timestamp>,
 }
 
 impl Instance {
@@ -153,10 +171,11 @@ impl Instance {
         Self::read(connection, saga, key, now, true).await?.ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Writes the changes. The transaction must have locked the instance. Returns whether the outbox has new rows.
-    pub(super) async fn save(mut self, connection: &mut AnyConnection) -> sqlx::Result<bool> {
+    /// Writes the changes. The transaction must have locked the instance.
+    pub(super) async fn save(mut self, connection: &mut AnyConnection, route: &Route) -> sqlx::Result<Saved> {
         self.send_next();
         let has_sent = self.changes.iter().any(|change| matches!(change, Change::Send(_)));
+        let saved = Saved { has_sent, first_due: self.changes.iter().filter_map(Change::due_at).min() };
         // The row was inserted only to be locked, or nothing waits for the start any longer.
         let is_vacant = self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
         let (dialect, status) = (Any::dialect(connection), self.status().name());
@@ -171,7 +190,7 @@ impl Instance {
                     let insert = insert.bind(column(due_at)).bind(destination).bind(group).bind(message);
                     insert.execute(&mut *connection).await?;
                 }
-                Change::Send(name) => copy_to_outbox(connection, [saga, key, &name]).await?,
+                Change::Send(name) => send_copy(connection, route, [saga, key, &name]).await?,
                 Change::Reschedule(name, due_at) => {
                     reschedule(connection, [saga, key, &name], due_at).await?;
                 }
@@ -184,7 +203,7 @@ impl Instance {
         if is_vacant {
             let delete = "DELETE FROM corriere_saga WHERE saga = ? AND instance_key = ?";
             Any::execute(connection, delete, &[saga, key], None).await?;
-            return Ok(has_sent);
+            return Ok(saved);
         }
         // Assigning an indexed column costs an index update even if the value stays the same.
         let new_status = if status == self.stored_status {
@@ -200,7 +219,7 @@ impl Instance {
         let update = sqlx::query(dialect.sql(&update)).bind(i64::from(self.version)).bind(self.state);
         let update = update.bind(keys::bounded(self.state_name)).bind(record).bind(saga).bind(key);
         update.execute(connection).await?;
-        Ok(has_sent)
+        Ok(saved)
     }
 
     /// Returns the key as it is stored. A long key is replaced by its hash.
@@ -459,7 +478,8 @@ impl Instance {
         let options = SendOptions::default().with_priority(message.headers().priority);
         set_send_headers(&mut message, queue, &id, &options, self.now);
         let group = keys::group_key(&message, Some(&self.sender()));
-        let message = send::encode(&mut message, message_key)?;
+        row::set_key(&mut message, message_key)?;
+        let message = row::encode(&message)?;
         let destination = keys::bounded(queue.to_string());
         self.changes.push(Change::Hold { name, due_at, destination, group, message });
         Ok(())

@@ -4,7 +4,7 @@
 //! wait for each other instead of failing.
 //!
 //! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, its queue of early and
-//! failed messages and those behind them, and copies of its dead letters. Such a message is copied to the outbox, so it
+//! failed messages and those behind them, and copies of its dead letters. A copy of such a message is sent, so it
 //! reaches its listener through the broker like any other message. Only the next message of the queue is ever sent.
 //! Timeouts and queued messages keep their rows until a step has processed them.
 
@@ -23,21 +23,27 @@ use corriere_core::Clock;
 use corriere_database::{DataSource, SqlError};
 use parking_lot::Mutex;
 use sqlx::AnyPool;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::envelope::{Envelope, timeout_message};
+use self::instance::Saved;
 pub use self::instance::{Instance, MAX_QUEUED_MESSAGES, Place};
 use self::operations::CachedCounts;
 pub use self::operations::{InstanceCount, InstanceSummary};
 pub use self::record::{Event, EventKind, Queued, Record, Status};
 pub use self::step::Step;
 use self::step::Turns;
-use self::tables::{SCHEMA, Tables};
+use self::tables::{Due, SCHEMA, Tables};
 use super::catch_up::CatchUp;
 use crate::outbox::{Outbox, OutboxOptions};
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// Keeps the polling from spinning while a manual clock stands just before a due time.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+/// How soon due messages are tried again if another transaction had their rows.
+const LOCKED_INTERVAL: Duration = Duration::from_millis(100);
 /// The time after which a database that does not respond is considered unavailable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -57,6 +63,10 @@ struct Shared {
     outbox: Arc<Outbox>,
     /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
     clock: Clock,
+    /// The longest time between two looks at the held messages. Each look also finds those that are due before the next.
+    poll_interval: Duration,
+    /// Notified when a message may be due before the next look.
+    wakeup: Notify,
     /// The name of each saga of the application, with its number of failing instances at the last measurement.
     failing: Mutex<Vec<(&'static str, u64)>>,
     /// The sagas whose due messages this process sends.
@@ -84,15 +94,24 @@ impl SagaStore {
         SCHEMA.migrate(&source).await?;
         let tables = Tables { pool, dialect: source.dialect() };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
-        let (ready, inputs, turns, counts) = Default::default();
-        let shared =
-            Arc::new(Shared { source, tables, outbox, clock, failing, ready, inputs, turns, counts });
+        let (wakeup, ready, inputs, turns, counts) = Default::default();
+        let poll_interval = options.poll_interval;
+        let shared = Arc::new(Shared {
+            source,
+            tables,
+            outbox,
+            clock,
+            poll_interval,
+            wakeup,
+            failing,
+            ready,
+            inputs,
+            turns,
+            counts,
+        });
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
-            tokio::join!(
-                background.poll(options.poll_interval),
-                background.maintain(options.inbox_retention)
-            );
+            tokio::join!(background.poll(), background.maintain(options.inbox_retention));
         });
         Ok(Self { shared, task: AbortOnDropHandle::new(task) })
     }
@@ -123,30 +142,44 @@ impl SagaStore {
     /// messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer one.
     pub fn set_ready(&self, select: impl FnOnce() -> Vec<&'static str>) {
         let mut ready = self.shared.ready.lock();
-        *ready = select();
+        let selected = select();
+        if *ready != selected {
+            *ready = selected;
+            self.shared.wakeup.notify_one();
+        }
     }
 
-    /// Copies a batch of due messages to the outbox. Returns `false` if none was due.
+    /// Sends a batch of due messages. Returns `false` if none was due.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn release_due(&self) -> sqlx::Result<bool> {
-        Ok(self.shared.release_due().await?.is_some())
+        Ok(matches!(self.shared.release_due().await?, Due::Released(_)))
     }
 }
 
 impl Shared {
-    /// Returns the number of released messages, or `None` if none was due. Another process may be releasing them.
-    async fn release_due(&self) -> sqlx::Result<Option<usize>> {
-        let ready = self.ready.lock().clone();
-        let released = self.tables.release_due(&ready, self.clock.now()).await?;
-        if released.is_some() {
-            self.outbox.wake();
+    /// Wakes the background tasks that the committed changes to an instance concern.
+    fn announce(&self, saved: Saved) {
+        if saved.has_sent {
+            self.outbox.announce_sends();
         }
-        Ok(released)
+        if saved.first_due.is_some_and(|due| due.since(self.clock.now()) < self.poll_interval) {
+            self.wakeup.notify_one();
+        }
     }
 
-    async fn poll(&self, interval: Duration) {
+    async fn release_due(&self) -> sqlx::Result<Due> {
+        let (ready, now) = (self.ready.lock().clone(), self.clock.now());
+        let horizon = now.saturating_add(self.poll_interval);
+        let due = self.tables.release_due(self.outbox.route(), &ready, now, horizon).await?;
+        if matches!(due, Due::Released(_)) {
+            self.outbox.announce_sends();
+        }
+        Ok(due)
+    }
+
+    async fn poll(&self) {
         let mut is_failing = false;
         loop {
             let result = timeout(RESPONSE_TIMEOUT, self.release_due()).await;
@@ -157,9 +190,13 @@ impl Shared {
                 tracing::warn!(database = %self.source, %error, "cannot fire saga timeouts; retrying");
             }
             is_failing = result.is_err();
-            if !matches!(result, Ok(Some(1..))) {
-                sleep(interval).await;
-            }
+            let pause = match result {
+                Ok(Due::Released(1..)) => continue,
+                Ok(Due::Released(0)) => LOCKED_INTERVAL,
+                Ok(Due::NotBefore(time)) => time.since(self.clock.now()).max(MIN_PAUSE),
+                Err(_) => self.poll_interval,
+            };
+            _ = timeout(pause.min(self.poll_interval), self.wakeup.notified()).await;
         }
     }
 
@@ -174,9 +211,11 @@ impl Shared {
 
     async fn measure_and_purge(&self, retention: Duration) -> sqlx::Result<()> {
         let mut sagas = self.failing.lock().clone();
-        for (saga, failing) in &mut sagas {
-            *failing = self.tables.count(saga, Status::Failing).await?;
-            for status in [Status::Waiting, Status::Completed, Status::Aborted] {
+        let names: Vec<_> = sagas.iter().map(|(saga, _)| *saga).collect();
+        let surveys = self.tables.survey(&names, retention).await?;
+        for ((saga, failing), survey) in sagas.iter_mut().zip(surveys) {
+            *failing = survey.failing;
+            for status in survey.expired {
                 self.tables.purge(saga, status, retention).await?;
             }
         }

@@ -7,8 +7,9 @@ use corriere_core::Timestamp;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-use super::tables::{millis, text};
+use super::tables::millis;
 use super::{EventKind, Instance, SagaStore, Status};
+use crate::outbox::keys::text;
 
 const MAX_LISTED_INSTANCES: usize = 500;
 /// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step
@@ -156,9 +157,9 @@ impl SagaStore {
         if !change(&mut instance) {
             return Ok(false);
         }
-        instance.save(&mut transaction).await?;
+        let saved = instance.save(&mut transaction, self.shared.outbox.route()).await?;
         transaction.commit().await?;
-        self.shared.outbox.wake();
+        self.shared.announce(saved);
         Ok(true)
     }
 }

@@ -9,9 +9,9 @@ use sqlx::{Any, Transaction};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::envelope::{self, deduplication_key};
-use super::{Instance, SagaStore};
-use crate::inbox::{Inbox, InboxError, InboxTransaction, insert_key, verify_open};
-use crate::outbox::{Driver, Outbox, keys, send};
+use super::{Instance, SagaStore, Shared};
+use crate::inbox::{Inbox, InboxError, InboxTransaction, Work, commit, insert_key, verify_open};
+use crate::outbox::{Driver, keys};
 
 /// The lock of each instance that a step of this process uses or waits for, by saga and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
@@ -22,7 +22,7 @@ pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 pub struct Step {
     transaction: Arc<Mutex<Transaction<'static, Any>>>,
     turn: OwnedMutexGuard<()>,
-    outbox: Arc<Outbox>,
+    store: Arc<Shared>,
     listener: String,
     inbox_key: String,
     /// The locked instance.
@@ -55,11 +55,10 @@ impl SagaStore {
         instance.forget_failed(method, message);
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
-        let outbox = Arc::clone(&self.shared.outbox);
         let step = Step {
             transaction,
             turn,
-            outbox,
+            store: Arc::clone(&self.shared),
             listener,
             inbox_key,
             instance,
@@ -91,8 +90,8 @@ fn inbox_row(saga: &str, method: &str, message_key: &str) -> (String, String) {
 }
 
 impl InboxTransaction for Step {
-    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
-        let Self { transaction, turn, outbox, listener, inbox_key, instance, is_shared, can_return } = *self;
+    fn commit(self: Box<Self>, work: Work<'_>) -> BoxFuture<'_, Result<(), InboxError>> {
+        let Self { transaction, turn, store, listener, inbox_key, instance, is_shared, can_return } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
             if is_shared {
@@ -102,17 +101,16 @@ impl InboxTransaction for Step {
                 let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
                 Any::execute(&mut transaction, delete, &[&listener, &inbox_key], None).await?;
             }
-            for message in sends {
+            let route = store.outbox.route();
+            for message in work.sends {
                 let mut message = Arc::unwrap_or_clone(message);
                 envelope::strip(&mut message);
-                send::insert::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
+                route.send::<Any>(&mut transaction, message, Some(&instance.sender())).await?;
             }
-            let has_sent = instance.save(&mut transaction).await?;
-            transaction.commit().await?;
+            let saved = instance.save(&mut transaction, route).await?;
+            commit(route, transaction, work.deliveries).await?;
             drop(turn);
-            if has_sent {
-                outbox.wake();
-            }
+            store.announce(saved);
             Ok(())
         })
     }

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use corriere_core::Timestamp;
+use corriere_core::codec::message::decode_message;
 use corriere_database::{Dialect, Schema, column};
 use sqlx::any::AnyRow;
 use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
 
 use super::record::{Record, Status};
-use crate::outbox::Driver;
 use crate::outbox::begin::begin;
+use crate::outbox::keys::text;
+use crate::outbox::{Driver, Route};
 
 pub(super) const SCHEMA: Schema = Schema {
     component: "saga",
@@ -35,6 +37,24 @@ pub(super) const RESEND_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_RESEND_INTERVAL: Duration = Duration::from_hours(24);
 const MAX_RELEASED_ROWS: usize = 100;
 const MAX_PURGED_ROWS: usize = 100_000;
+/// The statuses whose instances are deleted after the retention time.
+const PURGED_STATUSES: [Status; 3] = [Status::Waiting, Status::Completed, Status::Aborted];
+
+/// The result of a look at the held messages.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Due {
+    /// This many were sent. Another transaction may have the rows of other due messages.
+    Released(usize),
+    /// None is due before this time.
+    NotBefore(Timestamp),
+}
+
+/// What the maintenance finds out about one saga.
+pub(super) struct Survey {
+    pub(super) failing: u64,
+    /// The statuses that have instances to delete.
+    pub(super) expired: Vec<Status>,
+}
 
 #[derive(Debug)]
 pub(super) struct Tables {
@@ -56,25 +76,39 @@ impl Tables {
         begin(&self.pool, statement).await
     }
 
-    /// Copies a batch of the due messages of `sagas` to the outbox. Returns their number, or `None` if none is due.
-    pub(super) async fn release_due(&self, sagas: &[&str], now: Timestamp) -> sqlx::Result<Option<usize>> {
+    /// Sends a batch of the due messages of `sagas`. If none is due, looks ahead as far as `horizon`.
+    pub(super) async fn release_due(
+        &self,
+        route: &Route,
+        sagas: &[&str],
+        now: Timestamp,
+        horizon: Timestamp,
+    ) -> sqlx::Result<Due> {
         if sagas.is_empty() {
-            return Ok(None);
+            return Ok(Due::NotBefore(horizon));
         }
         // With a plain `IN`, the database could choose the primary key, and read every timeout that is not due.
         let select = format!(
-            "SELECT saga, instance_key, name FROM corriere_saga_held \
+            "SELECT saga, instance_key, name, due_at FROM corriere_saga_held \
              WHERE due_at <= ? AND CASE WHEN saga IN ({}) THEN 1 ELSE 0 END > 0 \
              ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}",
             vec!["?"; sagas.len()].join(", ")
         );
-        let mut select = sqlx::query(self.dialect.sql(&select)).bind(column(now));
+        let mut select = sqlx::query(self.dialect.sql(&select)).bind(column(horizon));
         for &saga in sagas {
             select = select.bind(saga);
         }
-        let due = select.fetch_all(&self.pool).await?;
+        let (mut due, mut next) = (Vec::new(), horizon);
+        for row in select.fetch_all(&self.pool).await? {
+            let due_at = Timestamp(row.try_get::<i64, _>(3)?.max(0).unsigned_abs());
+            if due_at <= now {
+                due.push(row);
+            } else {
+                next = next.min(due_at);
+            }
+        }
         if due.is_empty() {
-            return Ok(None);
+            return Ok(Due::NotBefore(next));
         }
         // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
         let lock = if self.dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
@@ -90,20 +124,41 @@ impl Tables {
             }
             let held = [saga.as_str(), key.as_str(), name.as_str()];
             // The step that processes the message deletes the row. All copies have one key, so it is processed once.
-            copy_to_outbox(&mut transaction, held).await?;
+            send_copy(&mut transaction, route, held).await?;
             let interval = resend_interval(&mut transaction, held, now).await?;
             reschedule(&mut transaction, held, now.saturating_add(interval)).await?;
             released += 1;
         }
         transaction.commit().await?;
-        Ok(Some(released))
+        Ok(Due::Released(released))
     }
 
-    pub(super) async fn count(&self, saga: &str, status: Status) -> sqlx::Result<u64> {
-        let select = self.dialect.sql("SELECT COUNT(*) FROM corriere_saga WHERE status = ? AND saga = ?");
-        let count: i64 =
-            sqlx::query_scalar(select).bind(status.name()).bind(saga).fetch_one(&self.pool).await?;
-        Ok(count.unsigned_abs())
+    /// Surveys all of `sagas` with one statement, so that an idle application costs the same however many it has.
+    pub(super) async fn survey(&self, sagas: &[&str], retention: Duration) -> sqlx::Result<Vec<Survey>> {
+        let rows =
+            |status: Status| format!("FROM corriere_saga WHERE status = '{}' AND saga = ?", status.name());
+        let mut columns = vec![format!("(SELECT COUNT(*) {})", rows(Status::Failing))];
+        for status in PURGED_STATUSES {
+            columns.push(format!("(SELECT COALESCE({{now}} - MIN(status_since), 0) {})", rows(status)));
+        }
+        let select = format!("SELECT {}", vec![columns.join(", "); sagas.len()].join(", "));
+        let mut select = sqlx::query(self.dialect.sql(&select));
+        for &saga in sagas {
+            for _ in &columns {
+                select = select.bind(saga);
+            }
+        }
+        let (row, mut surveys) = (select.fetch_one(&self.pool).await?, Vec::new());
+        for first in (0..row.len()).step_by(columns.len()) {
+            let mut expired = Vec::new();
+            for (index, status) in (first + 1..).zip(PURGED_STATUSES) {
+                if row.try_get::<i64, _>(index)? > millis(retention) {
+                    expired.push(status);
+                }
+            }
+            surveys.push(Survey { failing: row.try_get::<i64, _>(first)?.unsigned_abs(), expired });
+        }
+        Ok(surveys)
     }
 
     /// Deletes a limited number of the instances that have had `status` for longer than `retention`.
@@ -150,8 +205,24 @@ async fn resend_interval(
     Ok(overdue.clamp(RESEND_INTERVAL, MAX_RESEND_INTERVAL))
 }
 
-/// Copies a held message to the outbox. `row` is its primary key.
-pub(super) async fn copy_to_outbox(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
+/// Sends a copy of a held message. `row` is its primary key.
+pub(super) async fn send_copy(
+    connection: &mut AnyConnection,
+    route: &Route,
+    row: [&str; 3],
+) -> sqlx::Result<()> {
+    if route.is_direct() {
+        let [saga, key, name] = row;
+        let select = Any::dialect(connection).sql(&format!("SELECT message FROM {HELD_ROW}"));
+        let select = sqlx::query_scalar::<_, Vec<u8>>(select).bind(saga).bind(key).bind(name);
+        let encoded = select.fetch_optional(&mut *connection).await?;
+        // A corrupt message becomes a failing row of the outbox, where it holds up no other instance.
+        if let Some(message) = encoded.and_then(|encoded| decode_message(&encoded.into()))
+            && let Some(queues) = route.queues_for(&message)
+        {
+            return queues.send::<Any>(connection, &message).await;
+        }
+    }
     let copy = format!(
         "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
          SELECT {{now}}, name, destination, message_group, message FROM {HELD_ROW}"
@@ -173,12 +244,6 @@ pub(super) async fn reschedule(
 /// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
 pub(super) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
     row.try_get::<Vec<u8>, _>(index).or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
-}
-
-/// Reads a key column, which is binary in MySQL and text in the other databases.
-pub(super) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
-    row.try_get(index)
-        .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
 }
 
 /// Converts a duration to milliseconds, limited so that subtracting it from a timestamp cannot overflow.

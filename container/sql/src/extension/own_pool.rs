@@ -1,0 +1,109 @@
+//! Makes a pool that the application has built itself into a data source.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use corriere_container::application::ApplicationBuilder;
+use corriere_container::beans::{Bean, BeanInstance};
+use corriere_container::extension::DataSourcePlan;
+use corriere_database::{DataSource, Dialect, SqlError};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{ConnectOptions, Executor, PgPool};
+
+use crate::outbox::failover::{Failover, read_only_query};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the connections are examined after a disturbance. A busy one is reached only when it is idle.
+const SWEEP_DURATION: Duration = Duration::from_secs(60);
+
+/// Adds an existing `PgPool` to an [`ApplicationBuilder`]. It is in the prelude.
+pub trait UsePgPool {
+    /// Defines the data source `name` in the database of `pool`. `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`.
+    /// Everything else opens its own connections with the pool's connect options, but without its callbacks.
+    #[must_use]
+    fn data_source(self, name: &str, pool: PgPool) -> Self;
+}
+
+impl UsePgPool for ApplicationBuilder {
+    fn data_source(self, name: &str, pool: PgPool) -> Self {
+        self.set(format!("data_sources.'{name}'.url"), url(&pool.connect_options()))
+            .extension_argument(OwnPool { name: name.to_owned(), pool })
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct OwnPool {
+    name: String,
+    pool: PgPool,
+}
+
+impl OwnPool {
+    pub(super) fn of(plan: &DataSourcePlan<'_>) -> Option<Self> {
+        plan.arguments.all::<Self>().find(|own| own.name == plan.name).cloned()
+    }
+
+    /// Adds the pool to the data source's bean. Fails if a callback has given the pool another `search_path`.
+    pub(super) async fn add_to(
+        self,
+        bean: BeanInstance,
+        source: &DataSource,
+        failover: &Arc<Failover>,
+    ) -> Result<BeanInstance, SqlError> {
+        let operation =
+            "use the given pool, whose connect options must have its `search_path`, for the inbox in";
+        self.pool
+            .execute("SELECT 1 FROM corriere_inbox WHERE false")
+            .await
+            .map_err(source.error(operation))?;
+        tokio::spawn(sweep(self.pool.clone(), Arc::downgrade(failover)));
+        Ok(bean.and(Bean::new(self.pool)))
+    }
+}
+
+/// Closes the connections to a former primary, as [`Failover::guard`] does in a pool that it can configure.
+async fn sweep(pool: PgPool, failover: Weak<Failover>) {
+    let Some(query) = read_only_query(Dialect::Postgres) else { return };
+    while let Some(is_calm) = failover.upgrade().map(|failover| failover.trusts(SWEEP_DURATION)) {
+        for _ in 0..if is_calm { 0 } else { pool.num_idle() } {
+            let Some(mut connection) = pool.try_acquire() else { break };
+            let answer = tokio::time::timeout(SWEEP_INTERVAL, connection.fetch_optional(query)).await;
+            if !matches!(answer, Ok(Ok(None))) {
+                drop(connection.detach());
+            }
+        }
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+    }
+}
+
+/// Returns a URL for `options`. The one from the driver lacks the session's options, and misspells certificate paths.
+fn url(options: &PgConnectOptions) -> String {
+    let mut url = options.to_url_lossy();
+    let pairs: Vec<_> = url.query_pairs().into_owned().collect();
+    let mut query = url.query_pairs_mut();
+    query.clear();
+    for (name, value) in &pairs {
+        query.append_pair(name, value.trim_start_matches("file: "));
+    }
+    for (name, value) in
+        [("options", options.get_options()), ("application_name", options.get_application_name())]
+    {
+        if let Some(value) = value {
+            query.append_pair(name, value);
+        }
+    }
+    drop(query);
+    url.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_keeps_the_session_options_and_the_certificate() {
+        let options = PgConnectOptions::new().host("db").options([("search_path", "shop")]);
+        let url = url(&options.ssl_root_cert("/etc/ca.pem"));
+        assert!(url.contains("sslrootcert=%2Fetc%2Fca.pem"), "{url}");
+        assert_eq!(url.parse::<PgConnectOptions>().unwrap().get_options(), Some("-c search_path=shop"));
+    }
+}

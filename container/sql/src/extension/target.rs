@@ -1,0 +1,89 @@
+//! Describes the broker that a data source feeds.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use corriere_config::Configuration;
+use corriere_container::extension::{DataSourcePlan, vm_name};
+use corriere_core::{ConnectionFactory, ConnectionId};
+use corriere_database::Dialect;
+
+use crate::outbox::broker_record::{BrokerName, EMBEDDED};
+use crate::outbox::{Queues, Target};
+
+/// The file in an embedded broker's data directory by which the broker is recognised after a restart.
+const ID_FILE: &str = "broker-id";
+
+/// Returns a function that completes the description at startup. A configuration check must create no file.
+pub(super) fn describe(
+    plan: &DataSourcePlan<'_>,
+    factory: ConnectionFactory,
+) -> impl FnOnce() -> Target + Send + use<> {
+    let (table, is_test, data_source) = (plan.table.clone(), plan.is_test, plan.name.to_owned());
+    let provider = plan.configuration.local_provider.clone();
+    // A send in the application's transaction could not tell two such databases apart.
+    let is_unambiguous = postgres_sources(plan.configuration) == 1;
+    move || {
+        let is_postgres = matches!(Dialect::from_url(&table.url.value.0), Ok(Dialect::Postgres));
+        let queues = if is_postgres { Queues::in_database(&factory, &table.url.value.0) } else { None };
+        let name = || match (table.broker_id, &queues, vm_name(factory.url())) {
+            (Some(id), ..) => id.value,
+            // The address of the database itself changes with a pooler or a failover.
+            (None, Some(queues), _) => format!("postgres:{}", queues.schema()),
+            (None, None, Some(name)) => {
+                let directory = provider.filter(|it| it.name == name).and_then(|it| it.data_directory);
+                format!("{EMBEDDED}{name}:{}", embedded_id(directory.as_deref()))
+            }
+            (None, None, None) => addresses(factory.broker_urls()),
+        };
+        let previous = table.previous_broker.map(|previous| previous.value);
+        let name = if is_test { None } else { Some(BrokerName { name: name(), previous, data_source }) };
+        Target { factory, queues: queues.filter(|_| is_unambiguous), name }
+    }
+}
+
+fn postgres_sources(configuration: &Configuration) -> usize {
+    let dialects = configuration.data_sources.values().map(|table| Dialect::from_url(&table.url.value.0));
+    dialects.filter(|dialect| matches!(dialect, Ok(Dialect::Postgres))).count()
+}
+
+/// Returns an id of the data directory, or else of this process.
+fn embedded_id(directory: Option<&Path>) -> String {
+    static PROCESS: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
+    let Some(file) = directory.map(|directory| directory.join(ID_FILE)) else { return PROCESS.clone() };
+    match fs::read_to_string(&file) {
+        Ok(id) if !id.is_empty() => id,
+        _ => {
+            let id = ConnectionId::unique().to_string();
+            // Without the file, a restart after a crash only has to wait until the old name has lapsed.
+            if fs::write(&file, &id).is_ok() { id } else { PROCESS.clone() }
+        }
+    }
+}
+
+/// Lists each server of `urls` as a URL of its own, without a login.
+fn addresses(urls: &[String]) -> String {
+    let mut addresses = Vec::new();
+    for url in urls {
+        let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+        let rest = rest.split('?').next().unwrap_or_default().rsplit('@').next().unwrap_or_default();
+        let (hosts, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        for host in hosts.split(',') {
+            let server = format!("{scheme}://{host}").to_lowercase().replace("://localhost", "://127.0.0.1");
+            addresses.push(server + path.trim_end_matches('/'));
+        }
+    }
+    addresses.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_server_is_listed_without_its_login() {
+        let urls = ["nats://shop:secret@A:1,localhost:2/", "rabbitmq://b/Orders?x=1"].map(str::to_owned);
+        assert_eq!(addresses(&urls), "nats://a:1,nats://127.0.0.1:2,rabbitmq://b/Orders");
+    }
+}

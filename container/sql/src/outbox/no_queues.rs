@@ -1,0 +1,38 @@
+//! Replaces `queues` in a build without the feature `postgres`, in which no database has queues.
+
+#![allow(clippy::unused_async, reason = "the signatures are those of `queues`")]
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{ConnectionFactory, Delivery, Message};
+use sqlx::Transaction;
+
+use super::driver::Driver;
+
+#[derive(Debug)]
+pub(crate) enum Queues {}
+
+impl Queues {
+    pub(crate) fn in_database(_: &ConnectionFactory, _: &str) -> Option<Self> {
+        None
+    }
+
+    pub(crate) fn schema(&self) -> &str {
+        match *self {}
+    }
+
+    pub(super) async fn migrate(&self) -> Result<(), ProviderError> {
+        match *self {}
+    }
+
+    pub(crate) async fn send<DB: Driver>(&self, _: &mut DB::Connection, _: &Message) -> sqlx::Result<()> {
+        match *self {}
+    }
+
+    pub(super) async fn commit<DB: Driver>(
+        &self,
+        _: Transaction<'static, DB>,
+        _: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        match *self {}
+    }
+}

@@ -1,0 +1,71 @@
+//! The queues of the PostgreSQL provider, as a data source in the same database uses them.
+
+use std::any::Any;
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{ConnectionFactory, Delivery, Message};
+use corriere_postgres::{Connection, QueueError};
+use sqlx::{AnyConnection, PgConnection, Transaction};
+
+use super::driver::Driver;
+
+#[derive(Debug)]
+pub(crate) struct Queues(corriere_postgres::Queues);
+
+impl Queues {
+    /// Returns the queues of `factory`, if they are in the PostgreSQL database at `url`.
+    pub(crate) fn in_database(factory: &ConnectionFactory, url: &str) -> Option<Self> {
+        let queues = corriere_postgres::Queues::of(factory)?;
+        if queues.is_in(&url.parse().ok()?) { Some(Self(queues)) } else { None }
+    }
+
+    pub(crate) fn schema(&self) -> &str {
+        self.0.schema()
+    }
+
+    pub(super) async fn migrate(&self) -> Result<(), ProviderError> {
+        self.0.migrate().await
+    }
+
+    pub(crate) async fn send<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        message: &Message,
+    ) -> sqlx::Result<()> {
+        let connection = postgres(connection)?;
+        self.0.send(connection, message).await.map_err(into_sql_error)
+    }
+
+    /// See [`Route::commit`](super::Route::commit).
+    pub(super) async fn commit<DB: Driver>(
+        &self,
+        mut transaction: Transaction<'static, DB>,
+        deliveries: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        let connection = postgres(&mut *transaction)?;
+        let settled = match self.0.settle(connection, deliveries).await {
+            Ok(settled) => settled,
+            Err(QueueError::LeaseLost) => return Ok(false),
+            Err(error) => return Err(into_sql_error(error)),
+        };
+        transaction.commit().await?;
+        settled.committed();
+        Ok(true)
+    }
+}
+
+fn postgres(connection: &mut dyn Any) -> sqlx::Result<Connection<'_>> {
+    let connection = if connection.is::<PgConnection>() {
+        connection.downcast_mut::<PgConnection>().map(Connection::from)
+    } else {
+        connection.downcast_mut::<AnyConnection>().map(Connection::from)
+    };
+    connection.ok_or_else(|| sqlx::Error::InvalidArgument("the transaction is not in PostgreSQL".to_owned()))
+}
+
+fn into_sql_error(error: QueueError) -> sqlx::Error {
+    match error {
+        QueueError::Database(error) => error,
+        QueueError::Rejected(_) | QueueError::LeaseLost => sqlx::Error::Encode(error.into()),
+    }
+}

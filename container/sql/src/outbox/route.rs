@@ -1,0 +1,91 @@
+//! Chooses where a transaction puts its messages: into the outbox, or into queues in the same database.
+
+use std::sync::{Arc, Weak};
+
+use corriere_core::{ConnectionFactory, Delivery, Message, Value};
+use corriere_database::Dialect;
+use parking_lot::Mutex;
+use sqlx::Transaction;
+use tokio_util::sync::CancellationToken;
+
+use super::driver::Driver;
+use super::holds::Holds;
+use super::queues::Queues;
+use super::row::{self, NewRow, WITHDRAWAL};
+
+static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
+
+/// The way from a data source to its broker.
+#[derive(Debug)]
+pub(crate) struct Route {
+    dialect: Dialect,
+    pub(super) factory: ConnectionFactory,
+    /// The queues of `factory`, if they are in this database.
+    queues: Option<Queues>,
+    /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
+    pub(super) opened: CancellationToken,
+    pub(super) holds: Holds,
+}
+
+impl Route {
+    /// Creates a route, which [`Route::running`] lists until it is dropped.
+    pub(super) fn new(dialect: Dialect, factory: ConnectionFactory, queues: Option<Queues>) -> Arc<Self> {
+        let (opened, holds) = Default::default();
+        let route = Arc::new(Self { dialect, factory, queues, opened, holds });
+        let mut running = RUNNING.lock();
+        running.retain(|route| route.strong_count() > 0);
+        running.push(Arc::downgrade(&route));
+        route
+    }
+
+    /// Returns the routes of this process from databases of one kind.
+    pub(super) fn running(dialect: Dialect) -> Vec<Arc<Self>> {
+        RUNNING.lock().iter().filter_map(Weak::upgrade).filter(|route| route.dialect == dialect).collect()
+    }
+
+    /// Returns whether the queues are in this database.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.queues.is_some()
+    }
+
+    /// Returns the queues if `message` can be inserted into them, and `None` if it belongs in the outbox.
+    pub(crate) fn queues_for(&self, message: &Message) -> Option<&Queues> {
+        let (queues, destination) = (self.queues.as_ref()?, message.headers().destination.as_ref()?);
+        // Only the outbox can keep a message until a subscription exists.
+        let must_wait = destination.is_topic()
+            && (!self.opened.is_cancelled() || self.holds.listener_for(destination).is_some());
+        if must_wait || destination.is_composite() { None } else { Some(queues) }
+    }
+
+    /// Sends `message`, whose headers are set, if the transaction of `connection` commits. Messages without a group stay in
+    /// order if they have the same destination and `sender`.
+    pub(crate) async fn send<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        mut message: Message,
+        sender: Option<&str>,
+    ) -> sqlx::Result<()> {
+        if let Some(key) = message.properties().get(&WITHDRAWAL).and_then(Value::as_str) {
+            let delete = "DELETE FROM corriere_outbox WHERE message_key = ?";
+            return DB::execute(connection, delete, &[key], None).await.map(drop);
+        }
+        row::prepare(&mut message)?;
+        match self.queues_for(&message) {
+            Some(queues) => queues.send::<DB>(connection, &message).await,
+            None => NewRow::of(&message, sender)?.insert::<DB>(connection).await,
+        }
+    }
+
+    /// Commits the transaction that has processed `deliveries`, and with it their removal from queues in this database.
+    /// Returns `false`, and rolls back, if another consumer may have taken them over.
+    pub(crate) async fn commit<DB: Driver>(
+        &self,
+        transaction: Transaction<'static, DB>,
+        deliveries: &[Delivery],
+    ) -> sqlx::Result<bool> {
+        match &self.queues {
+            Some(queues) => queues.commit(transaction, deliveries).await,
+            None => transaction.commit().await.map(|()| true),
+        }
+    }
+}

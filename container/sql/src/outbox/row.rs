@@ -1,0 +1,91 @@
+//! Turns a message into a row of the outbox.
+
+use std::sync::LazyLock;
+
+use corriere_core::codec::message::encode_message;
+use corriere_core::message::MAX_HEADER_BYTES;
+use corriere_core::schedule::ORIGINAL_JOB_ID;
+use corriere_core::{ConnectionId, Message, MessageError, Schedule, Value};
+
+use super::driver::Driver;
+use super::keys::{self, MESSAGE_KEY};
+
+/// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
+/// message gets when it is published.
+const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
+
+/// A handler's message with a property of this name is not stored, but deletes the row whose key is the value. The name
+/// never leaves the process, so a forwarded message cannot have it.
+pub(super) static WITHDRAWAL: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
+
+/// The columns that a message determines.
+pub(super) struct NewRow {
+    pub(super) key: String,
+    pub(super) destination: String,
+    pub(super) group: String,
+    pub(super) encoded: Vec<u8>,
+}
+
+impl NewRow {
+    /// Encodes a message that has been through [`prepare`]. Messages without a group are published in order if they have
+    /// the same destination and `sender`.
+    pub(super) fn of(message: &Message, sender: Option<&str>) -> sqlx::Result<Self> {
+        Ok(Self {
+            key: row_key(message),
+            destination: keys::bounded(keys::destination(message)),
+            group: keys::group_key(message, sender),
+            encoded: encode(message)?,
+        })
+    }
+
+    pub(super) async fn insert<DB: Driver>(self, connection: &mut DB::Connection) -> sqlx::Result<()> {
+        let Self { key, destination, group, encoded } = self;
+        let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+                         VALUES ({now}, ?, ?, ?, ?)";
+        DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+    }
+}
+
+/// Validates a message whose headers are set, and gives it its deduplication key.
+pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
+    // No broker would accept the row, so it would block its message group forever.
+    if let Some(destination) = &message.headers().destination
+        && destination.members().any(|member| member.is_wildcard())
+    {
+        return Err(sqlx::Error::InvalidArgument(format!(
+            "cannot send to the wildcard destination `{destination}`"
+        )));
+    }
+    let schedule = Schedule::of(message).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let key = row_key(message);
+    if schedule.is_some() && !key.is_empty() {
+        // The relay sends the message under a new id, but the application cancels it with this one.
+        // The properties are read-only if a handler forwards the message that it received.
+        message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
+    }
+    // All firings of a recurring schedule would share the key, so the inbox would process only the first.
+    set_key(message, if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() })
+}
+
+/// Sets the deduplication key of `message`. Fails if the headers are then too large.
+pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
+    message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, Value::String(key.into()));
+    let size = message.header_size();
+    if size > MAX_ROW_HEADER_BYTES {
+        let error = MessageError::HeadersTooLarge { size, limit: MAX_ROW_HEADER_BYTES };
+        return Err(sqlx::Error::Encode(error.into()));
+    }
+    Ok(())
+}
+
+/// Returns the value of a row's `message` column.
+pub(crate) fn encode(message: &Message) -> sqlx::Result<Vec<u8>> {
+    let mut encoded = Vec::new();
+    encode_message(&mut encoded, message)
+        .ok_or_else(|| sqlx::Error::Encode("the message is too large".into()))?;
+    Ok(encoded)
+}
+
+fn row_key(message: &Message) -> String {
+    message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default()
+}

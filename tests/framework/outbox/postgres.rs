@@ -1,0 +1,285 @@
+//! Tests applications whose queues are in their own PostgreSQL database.
+
+use std::time::Instant;
+
+use corriere::observability::HealthStatus;
+use corriere::prelude::*;
+use corriere_tests::client_helpers::{or_timeout, wait_until};
+use corriere_tests::databases::Database;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use sqlx::{AnyPool, AssertSqlSafe, Executor, PgPool, Postgres};
+
+use super::brokers::{committed_messages_survive_a_restart, wait_for_readiness, with_database_url};
+use super::support::add_effect;
+
+#[derive(Serialize, Deserialize)]
+struct Meter {
+    coins: u32,
+}
+
+#[corriere::saga(header = "meter")]
+impl Meter {
+    #[start(queue = "meter.parked")]
+    async fn parked(millis: u32, saga: &mut Saga<Self>) -> Self {
+        saga.timeout(Self::EXPIRED, secs(1) / 1_000 * millis);
+        Self { coins: 0 }
+    }
+
+    #[on(queue = "meter.coins")]
+    async fn paid(&mut self, _coin: i64, saga: &mut Saga<Self>) {
+        self.coins += 1;
+        saga.send("receipts", &self.coins);
+    }
+
+    #[timeout]
+    async fn expired(&self, saga: &mut Saga<Self>) {
+        saga.send("tickets", &self.coins);
+        saga.complete();
+    }
+}
+
+async fn book(id: i64, mut inbox: Inbox) -> sqlx::Result<i64> {
+    add_effect(&mut inbox, id).await?;
+    Ok(id)
+}
+
+fn booking() -> ListenerDef {
+    ListenerDef::new("book", book).queue("orders").set("send_to", "booked")
+}
+
+struct Shop {
+    app: Application,
+    pool: PgPool,
+    template: JmsTemplate,
+}
+
+impl Shop {
+    async fn start(builder: corriere::ApplicationBuilder) -> Self {
+        let builder = builder.before_listeners(async |beans| {
+            beans.get::<AnyPool>()?.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)").await?;
+            Ok(())
+        });
+        let app = builder.start().await.unwrap();
+        assert!(app.broker().is_err(), "an embedded broker has started");
+        let template = app.template().unwrap().with_receive_timeout(secs(60));
+        Self { pool: app.bean("database").unwrap(), template, app }
+    }
+
+    async fn order(&self, id: i64) -> anyhow::Result<()> {
+        let mut transaction = self.pool.begin().await?;
+        self.template.to("orders").convert_and_send_in(&mut transaction, &id).await?;
+        Ok(transaction.commit().await?)
+    }
+
+    async fn receive(&self, queue: &str) -> i64 {
+        self.template.receive_and_convert_from(queue).await.unwrap().unwrap()
+    }
+
+    async fn number(&self, select: &str) -> i64 {
+        sqlx::query_scalar(AssertSqlSafe(select)).fetch_one(&self.pool).await.unwrap()
+    }
+
+    /// Returns a number that grows with each transaction that writes, in any database of the server.
+    async fn transactions(&self) -> i64 {
+        self.number("SELECT pg_current_xact_id()::text::bigint").await
+    }
+
+    async fn stop(self) {
+        let rows = "SELECT COALESCE(pg_sequence_last_value(pg_get_serial_sequence('corriere_outbox', 'id')::regclass), 0)";
+        assert_eq!(self.number(rows).await, 0, "a message has passed through the outbox");
+        self.app.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn queues_take_part_in_transactions() {
+    let database = Database::postgres();
+    committed_messages_survive_a_restart(&database.create("db_restart")).await;
+    send_is_committed_delayed_and_cancelled(&database.create("db_send")).await;
+    job_and_saga_timeout_fire(&database.create("db_timers")).await;
+    existing_pool_is_a_data_source(&database.create("db_pool")).await;
+
+    let url = database.url();
+    with_database_url(&url).start().await.unwrap().stop().await;
+    let elsewhere = || with_database_url(&url).url("tcp://127.0.0.1:1");
+    let error = elsewhere().start().await.unwrap_err().to_string();
+    assert!(error.contains("previous_broker = \"postgres:corriere\""), "{error}");
+    let deliberate = elsewhere().set("data_sources.database.url", url.as_str());
+    let deliberate = deliberate.set("data_sources.database.previous_broker", "postgres:corriere");
+    deliberate.start().await.unwrap().stop().await;
+}
+
+async fn send_is_committed_delayed_and_cancelled(url: &str) {
+    let shop = Shop::start(with_database_url(url).add_listener(booking())).await;
+    let orders = || shop.template.to("orders");
+    let mut transaction = shop.pool.begin().await.unwrap();
+    orders().convert_and_send_in(&mut transaction, &-1).await.unwrap();
+    transaction.rollback().await.unwrap();
+
+    let (mut transaction, start) = (shop.pool.begin().await.unwrap(), Instant::now());
+    let refused =
+        orders().duplicate_id("too long".repeat(100)).convert_and_send_in(&mut transaction, &-2).await;
+    assert!(refused.is_err());
+    let cancelled = orders().delay(secs(3600)).convert_and_send_in(&mut transaction, &-3).await.unwrap();
+    orders().delay(secs(1)).convert_and_send_in(&mut transaction, &1).await.unwrap();
+    transaction.commit().await.unwrap();
+    assert!(shop.template.cancel_scheduled("orders", cancelled).await.unwrap());
+    assert_eq!(shop.receive("booked").await, 1);
+    assert!(start.elapsed() >= secs(1));
+    assert!(shop.template.scheduled("orders").await.unwrap().is_empty());
+    assert_eq!(shop.number("SELECT COUNT(*) FROM effects").await, 1);
+    shop.stop().await;
+}
+
+async fn job_and_saga_timeout_fire(url: &str) {
+    let job = ListenerDef::new("tick", async |_: Inbox| 7).set("every", "1s").set("send_to", "ticks");
+    // Only a timeout that wakes the polling fires in time.
+    let builder = with_database_url(url).listeners(Meter::DEFS).add_listener(job);
+    let builder = builder.set("data_sources.database.url", url);
+    let shop = Shop::start(builder.set("data_sources.database.outbox_poll_interval", "1h")).await;
+    assert_eq!(shop.receive("ticks").await, 7);
+    for meter in ["a", "b"] {
+        // The coin is early, so the instance stores it and sends it again.
+        shop.template.to("meter.coins").property("meter", meter).convert_and_send(&1).await.unwrap();
+        shop.template.to("meter.parked").property("meter", meter).convert_and_send(&500).await.unwrap();
+        shop.receive("tickets").await;
+    }
+    shop.stop().await;
+}
+
+async fn existing_pool_is_a_data_source(url: &str) {
+    let options = url.parse::<PgConnectOptions>().unwrap().options([("search_path", "shop")]);
+    let pool = PgPoolOptions::new().max_connections(3).connect_with(options).await.unwrap();
+    pool.execute("CREATE SCHEMA shop").await.unwrap();
+    let echo = ListenerDef::new("echo", async |id: i64, _: Inbox<Postgres>| id).queue("orders");
+    let builder = Application::builder().listeners(echo.set("send_to", "booked"));
+    let shop = Shop::start(builder.data_source("database", pool)).await;
+    assert_eq!(shop.pool.options().get_max_connections(), 3);
+    shop.order(1).await.unwrap();
+    assert_eq!(shop.receive("booked").await, 1);
+    assert_eq!(shop.number("SELECT COUNT(*) FROM shop.corriere_inbox").await, 1);
+    shop.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn inbox_handler_and_saga_step_cost_one_commit() {
+    const MESSAGES: i64 = 200;
+    let database = Database::postgres();
+    let builder = with_database_url(&database.url()).listeners([booking(), Meter::DEFS]);
+    let shop = Shop::start(builder).await;
+    shop.template.to("meter.parked").property("meter", "a").convert_and_send(&3_600_000).await.unwrap();
+    let handled = |id| shop.app.container(id).unwrap().status().handled;
+    wait_until("the saga has started", || handled(Meter::PARKED.id) == 1).await;
+
+    for (listener, queue) in [("book", "orders"), (Meter::PAID.id, "meter.coins")] {
+        let mut transaction = shop.pool.begin().await.unwrap();
+        for id in 0..MESSAGES {
+            let send = shop.template.to(queue).property("meter", "a");
+            send.convert_and_send_in(&mut transaction, &id).await.unwrap();
+        }
+        let before = shop.transactions().await;
+        transaction.commit().await.unwrap();
+        wait_until("the messages are handled", || handled(listener) == MESSAGES.unsigned_abs()).await;
+        let commits = shop.transactions().await - before;
+        println!("{listener}: {commits} commits for {MESSAGES} messages");
+        // The others claim several messages each, or renew a lease.
+        assert!((MESSAGES..MESSAGES * 3 / 2).contains(&commits), "{listener}: {commits} commits");
+    }
+    shop.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn idle_application_costs_at_most_five_statements_a_second() {
+    let database = Database::postgres();
+    database.execute("postgres", "ALTER DATABASE corriere SET log_statement = 'all'");
+    let statements = || {
+        let log = "SELECT pg_read_file(current_setting('data_directory') || '/../log')";
+        let log = database.execute("postgres", log);
+        log.matches("LOG:  statement").count() + log.matches("LOG:  execute").count()
+    };
+    let job = ListenerDef::new("nightly", async || {}).set("every", "24h");
+    let mut builder = with_database_url(&database.url()).listeners([Meter::DEFS, job]);
+    for id in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
+        builder = builder.add_listener(ListenerDef::new(id, book).queue(id));
+    }
+    let shop = Shop::start(builder).await;
+    for container in shop.app.listener_registry().all() {
+        or_timeout(container.ready()).await;
+    }
+    // The sagas begin to poll after two seconds.
+    tokio::time::sleep(secs(3)).await;
+    let (before, start) = (statements(), Instant::now());
+    tokio::time::sleep(secs(10)).await;
+    assert_eq!(shop.app.health().readiness().await.status, HealthStatus::Up);
+    let rate = (statements() - before) as f64 / start.elapsed().as_secs_f64();
+    println!("{rate:.1} statements a second");
+    assert!(rate > 0.0 && rate <= 5.0);
+    shop.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
+    let mut database = Database::postgres();
+    let listener = booking().set("redelivery.maximum_redeliveries", "1");
+    let shop = Shop::start(with_database_url(&database.url()).add_listener(listener)).await;
+    let resume = async |id| {
+        wait_for_readiness(&shop.app, HealthStatus::Up).await;
+        // Every connection of the pool must write again.
+        for result in futures_util::future::join_all([id; 10].map(|id| shop.order(id))).await {
+            result.unwrap();
+        }
+        for _ in 0..10 {
+            assert_eq!(shop.receive("booked").await, id);
+        }
+    };
+    resume(1).await;
+    database.stop();
+    wait_for_readiness(&shop.app, HealthStatus::Down).await;
+    database.start();
+    resume(2).await;
+
+    // A session keeps this setting, as a connection to a former primary stays read-only.
+    database.execute("postgres", "ALTER DATABASE corriere SET default_transaction_read_only = on");
+    let disconnect =
+        "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE datname = 'corriere'";
+    database.execute("postgres", disconnect);
+    for result in futures_util::future::join_all([0; 10].map(|id| shop.order(id))).await {
+        assert!(result.unwrap_err().to_string().contains("read-only"));
+    }
+    let report = shop.app.health().readiness().await;
+    assert_eq!(report.components["data_sources.database"].status, HealthStatus::Down, "{report:?}");
+    database.execute("postgres", "ALTER DATABASE corriere RESET default_transaction_read_only");
+    resume(3).await;
+    assert_eq!(shop.number("SELECT COUNT(*) FROM effects").await, 30);
+    shop.stop().await;
+}
+
+#[corriere::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn each_test_has_a_schema_of_its_own(app: TestApp) {
+    let database = Database::postgres();
+    // The tables of a real application must stay out of the tests' reach.
+    Shop::start(with_database_url(&database.url())).await.stop().await;
+    let start = async |app: TestApp| {
+        let app = app.listeners(booking()).set("data_sources.database.url", database.url()).start().await;
+        app.bean::<PgPool>("database").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+        app
+    };
+    let (first, second) = (start(app).await, start(TestApp::new()).await);
+    first.send("orders", &1).await;
+    assert_eq!(first.take_one::<i64>("booked").await, 1);
+    let first = first.crash().await;
+    for (app, expected) in [(&first, 1), (&second, 0)] {
+        let count = sqlx::query_scalar::<_, i64>("SELECT COUNT(*) FROM corriere_inbox");
+        assert_eq!(count.fetch_one(&app.bean::<PgPool>("database")).await.unwrap(), expected);
+    }
+
+    drop((first, second));
+    let left = "SELECT (SELECT COUNT(*) FROM pg_namespace WHERE nspname LIKE 'corriere_test%'), \
+                (SELECT COUNT(*) FROM corriere_inbox)";
+    assert_eq!(database.execute("corriere", left), "0|0");
+}
