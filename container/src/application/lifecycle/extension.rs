@@ -22,11 +22,10 @@ use tokio_util::sync::CancellationToken;
 use super::Application;
 pub use super::signals::Signals;
 use crate::application::Error;
+pub use crate::application::plan::data_source::DataSourceBean;
 pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
 pub use crate::application::plan::in_definition;
-pub use crate::application::plan::planning::{
-    Arguments, DataSourceBean, DataSourcePlan, Draft, ListenerPlans, Planning,
-};
+pub use crate::application::plan::planning::{Arguments, DataSourcePlan, Draft, ListenerPlans, Planning};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document, Location};
 use crate::observability::Health;
 

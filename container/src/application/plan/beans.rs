@@ -10,7 +10,7 @@ use corriere_templates::{
 };
 
 use super::converters::ConverterSettings;
-use super::planning::DataSourceBean;
+use super::data_source::DataSourceBean;
 use super::type_names::check_type_name;
 use crate::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanDefinition, BeanInstance, BeanName, BeanOwner, BeanRequest,

@@ -5,6 +5,7 @@ pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
 mod converters;
+pub(super) mod data_source;
 pub(super) mod defaults;
 pub(super) mod factories;
 mod jobs;

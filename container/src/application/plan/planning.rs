@@ -1,15 +1,14 @@
 //! The part of an extension that shapes the plan, before anything starts.
 
 use std::any::Any;
-use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 
+use super::data_source::DataSourceBean;
 use super::factories::NamedFactory;
 use super::listeners::PlannedListener;
 use super::notice::ConfigNotice;
-use crate::beans::{BeanConstructor, BeanRequest};
 use crate::config::{ConfigError, ConfigErrors, Configuration, DataSourceConfig, Document, Location};
 use crate::listener::ListenerDef;
 
@@ -81,20 +80,6 @@ pub struct DataSourcePlan<'a> {
     pub arguments: &'a Arguments,
     /// Whether the test kit supplies the broker.
     pub is_test: bool,
-}
-
-/// The bean of a data source.
-pub struct DataSourceBean {
-    /// The types that it can be injected as. After an error, these are all that it might have had.
-    pub types: Vec<BeanRequest>,
-    /// The constructor, or `None` after an error that has been reported.
-    pub constructor: Option<BeanConstructor>,
-}
-
-impl fmt::Debug for DataSourceBean {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DataSourceBean").field("types", &self.types).finish_non_exhaustive()
-    }
 }
 
 /// The listeners whose settings the container has resolved.
