@@ -446,8 +446,9 @@ impl Provider for Broker {
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         job_senders::charge_once(&self.0, &options);
         // No users can be configured yet, so any credentials are accepted, as in ActiveMQ.
+        let is_local = options.peer.is_none();
         let key = self.0.connect(options, sink)?;
-        Ok(Arc::new(VmConnection::new(Arc::clone(&self.0), key)))
+        Ok(Arc::new(VmConnection::new(Arc::clone(&self.0), key, is_local)))
     }
 }
 

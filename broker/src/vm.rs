@@ -16,11 +16,13 @@ use crate::runtime::BrokerRuntime;
 pub(crate) struct VmConnection {
     runtime: Arc<BrokerRuntime>,
     key: ConnectionKey,
+    /// Whether the client is in this process, and not behind an acceptor.
+    is_local: bool,
 }
 
 impl VmConnection {
-    pub(crate) fn new(runtime: Arc<BrokerRuntime>, key: ConnectionKey) -> Self {
-        Self { runtime, key }
+    pub(crate) fn new(runtime: Arc<BrokerRuntime>, key: ConnectionKey, is_local: bool) -> Self {
+        Self { runtime, key, is_local }
     }
 
     /// Executes `command` if it sends a message to the scheduler management topic. Returns `None` for any
@@ -62,7 +64,14 @@ impl ProviderConnection for VmConnection {
         ])
     }
 
-    fn submit(&self, command: Command) -> Receipt {
+    fn submit(&self, mut command: Command) -> Receipt {
+        if self.is_local
+            && let Command::Send(send) = &mut command
+            && let Some(message) = Arc::get_mut(&mut send.message)
+        {
+            // The broker shares the message with its consumer, which would have to copy it to mark it.
+            message.mark_received(1);
+        }
         self.try_scheduler_request(&command).unwrap_or_else(|| self.runtime.submit(self.key, command))
     }
 

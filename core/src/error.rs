@@ -103,6 +103,7 @@ impl Error {
         }
     }
 
+    #[cold]
     pub(crate) fn closed(operation: &'static str, resource: &str) -> Self {
         Self::IllegalState { operation, reason: format!("the {resource} is closed") }
     }

@@ -22,7 +22,8 @@ pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Resul
         }
     })
     .await;
-    guard.drop_future().and(output)
+    guard.drop_future()?;
+    output
 }
 
 /// Calls `function`, catching any panic.
@@ -31,14 +32,17 @@ pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Resul
 /// Returns the panic message.
 #[inline]
 pub fn catch_panic_sync<T>(function: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(function)).map_err(|panic| {
-        let text = panic_message(&*panic);
-        // Dropping the payload can panic too. In that case, leak the second payload.
-        if let Err(nested) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
-            leak(nested);
-        }
-        text
-    })
+    catch_unwind(AssertUnwindSafe(function)).map_err(into_message)
+}
+
+#[cold]
+fn into_message(panic: Box<dyn Any + Send>) -> String {
+    let text = panic_message(&*panic);
+    // Dropping the payload can panic too. In that case, leak the second payload.
+    if let Err(nested) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
+        leak(nested);
+    }
+    text
 }
 
 #[allow(clippy::mem_forget, reason = "dropping the payload could panic again")]
@@ -50,14 +54,18 @@ fn leak(panic: Box<dyn Any + Send>) {
 struct DropGuard<F>(Option<F>);
 
 impl<F> DropGuard<F> {
+    #[inline]
     fn drop_future(&mut self) -> Result<(), String> {
         catch_panic_sync(|| drop(self.0.take()))
     }
 }
 
 impl<F> Drop for DropGuard<F> {
+    #[inline]
     fn drop(&mut self) {
-        if let Err(panic) = self.drop_future() {
+        if self.0.is_some()
+            && let Err(panic) = self.drop_future()
+        {
             tracing::error!(panic, "cancelled handler panicked while being dropped");
         }
     }

@@ -163,6 +163,7 @@ impl Clock {
     /// than [`Clock::steady`].
     #[doc(hidden)]
     #[must_use]
+    #[inline]
     pub fn monotonic(&self) -> Duration {
         match &self.0 {
             Source::System => SYSTEM.started.elapsed(),
@@ -303,7 +304,7 @@ fn difference_millis(left: u64, right: u64) -> i64 {
 }
 
 fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    duration.as_secs().saturating_mul(1_000).saturating_add(duration.subsec_millis().into())
 }
 
 impl Default for Clock {

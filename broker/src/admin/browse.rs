@@ -50,6 +50,7 @@ pub struct PendingMessage {
 
 impl PendingMessage {
     fn new(entry: &BrowsedMessage, message: Arc<Message>, runtime: &BrokerRuntime) -> Self {
+        let message = message.unreceived();
         if let Some((target, due)) = &entry.job {
             let mut listing = job::listing(&message, target, *due, entry.failed_deliveries);
             if let (Some(guard), Some(owner)) = (runtime.schedule_guard(), job::owner(&message))

@@ -21,7 +21,7 @@ pub(crate) async fn load(
     loop {
         let stored = match runtime.query(|machine| machine.find_retained(topic)) {
             None => return Ok(None),
-            Some((_, Some(message))) => return Ok(Some(message)),
+            Some((_, Some(message))) => return Ok(Some(message.unreceived())),
             Some((stored, None)) => stored,
         };
         let (sender, receiver) = oneshot::channel();

@@ -24,11 +24,20 @@ struct Inner {
     size: usize,
 }
 
+impl Inner {
+    fn get(&self, name: &str) -> Option<&Value> {
+        self.few
+            .iter()
+            .find(|(key, _)| **key == *name)
+            .map(|(_, value)| value)
+            .or_else(|| self.many.get(name))
+    }
+}
+
 impl Entries {
     #[inline]
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
-        let Inner { few, many, .. } = self.0.as_deref()?;
-        few.iter().find(|(key, _)| **key == *name).map(|(_, value)| value).or_else(|| many.get(name))
+        self.0.as_deref()?.get(name)
     }
 
     pub(super) fn insert(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {

@@ -213,6 +213,7 @@ impl Message {
 
     /// Returns the message's group ([`GROUP_ID`]), if it has one.
     #[must_use]
+    #[inline]
     pub fn group_id(&self) -> Option<&str> {
         if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
     }
@@ -380,13 +381,29 @@ impl Message {
         self
     }
 
-    pub(crate) fn mark_received(&mut self, delivery_count: u32) {
+    /// Like [`Message::received`], but in place.
+    #[doc(hidden)]
+    #[inline]
+    pub fn mark_received(&mut self, delivery_count: u32) {
         self.headers.delivery_count = delivery_count;
         self.body_is_read_only = true;
         self.properties_are_read_only = true;
     }
 
+    /// Reverses [`Message::received`] for a message that a provider has marked in advance. Copies it if necessary.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unreceived(mut self: Arc<Self>) -> Arc<Self> {
+        if self.headers.delivery_count > 0 {
+            let message = Arc::make_mut(&mut self);
+            message.headers.delivery_count = 0;
+            (message.body_is_read_only, message.properties_are_read_only) = (false, false);
+        }
+        self
+    }
+
     /// Returns whether [`Message::received`] would change nothing.
+    #[inline]
     pub(crate) fn is_received(&self, delivery_count: u32) -> bool {
         self.headers.delivery_count == delivery_count
             && self.body_is_read_only
@@ -429,6 +446,7 @@ impl Message {
 
     /// Returns the estimated memory usage in bytes, in constant time.
     #[must_use]
+    #[inline]
     #[inline]
     pub fn size(&self) -> usize {
         /// Estimated fixed overhead per message: the `Message` struct and its header strings.

@@ -39,7 +39,9 @@ pub struct Receipt(State);
 
 #[derive(Debug)]
 enum State {
-    Ready(Option<Result<Confirmation, ProviderError>>),
+    Done,
+    /// Any other result. It is rare and large, and every send moves its receipt several times.
+    Ready(Option<Box<Result<Confirmation, ProviderError>>>),
     Pending(oneshot::Receiver<Result<Confirmation, ProviderError>>),
 }
 
@@ -50,8 +52,12 @@ pub struct Confirmer(oneshot::Sender<Result<Confirmation, ProviderError>>);
 
 impl Receipt {
     /// Creates a receipt that is already complete.
+    #[inline]
     pub fn ready(outcome: Result<Confirmation, ProviderError>) -> Self {
-        Self(State::Ready(Some(outcome)))
+        match outcome {
+            Ok(Confirmation::Done) => Self(State::Done),
+            outcome => Self(State::Ready(Some(Box::new(outcome)))),
+        }
     }
 
     /// Creates a pending receipt and the confirmer that completes it.
@@ -75,8 +81,9 @@ impl Future for Receipt {
     #[inline]
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.0 {
+            State::Done => Poll::Ready(Ok(Confirmation::Done)),
             State::Ready(outcome) => {
-                Poll::Ready(outcome.take().unwrap_or(Err(ProviderError::ConnectionLost)))
+                Poll::Ready(outcome.take().map_or(Err(ProviderError::ConnectionLost), |outcome| *outcome))
             }
             State::Pending(receiver) => Pin::new(receiver)
                 .poll(cx)

@@ -49,6 +49,7 @@ impl SendChain {
 
     /// Returns the inputs of a handler of `deliveries`. They are copied only if there is middleware to read them.
     #[must_use]
+    #[inline]
     pub fn inputs(&self, deliveries: &[Delivery]) -> Inputs {
         if self.layers.is_empty() { Inputs::default() } else { Inputs::of(deliveries) }
     }

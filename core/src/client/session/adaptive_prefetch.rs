@@ -21,8 +21,11 @@ const MAX_STEP_FACTOR: u32 = 4;
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
     maximum: u32,
-    /// The time at which the application received the message that it is processing.
+    /// The time since which the application has been processing messages without a break, if it is doing so.
     busy_since: Option<Duration>,
+    /// The time at which the sample will have lasted [`BUFFERED_WORK`], unless there is a break.
+    sample_end: Duration,
+    /// The sample's processing time before `busy_since`.
     sample_time: Duration,
     sample_messages: u32,
     sample_bytes: usize,
@@ -37,6 +40,7 @@ impl AdaptivePrefetch {
             minimum: minimum.min(maximum),
             maximum,
             busy_since: None,
+            sample_end: Duration::ZERO,
             sample_time: Duration::ZERO,
             sample_messages: 0,
             sample_bytes: 0,
@@ -50,15 +54,31 @@ impl AdaptivePrefetch {
 
     /// Records that the application has called `receive`. `bytes` is the size of the message that it got, or
     /// `None` if no message was available. Returns the new prefetch size if it should change from `current`.
+    #[inline]
     pub(super) fn on_request(&mut self, now: Duration, bytes: Option<usize>, current: u32) -> Option<u32> {
         self.sample_bytes += bytes.unwrap_or(0);
-        let since = std::mem::replace(&mut self.busy_since, bytes.map(|_| now))?;
-        self.sample_time += now.saturating_sub(since);
+        let Some(since) = self.busy_since else {
+            self.set_busy(now, bytes.is_some());
+            return None;
+        };
         self.sample_messages += 1;
-        if self.sample_messages < current && self.sample_time < BUFFERED_WORK && self.sample_bytes < MAX_BYTES
-        {
+        let is_complete =
+            self.sample_messages >= current || now >= self.sample_end || self.sample_bytes >= MAX_BYTES;
+        if !is_complete && bytes.is_some() {
             return None;
         }
+        self.sample_time += now.saturating_sub(since);
+        let target = if is_complete { self.end_sample(current) } else { None };
+        self.set_busy(now, bytes.is_some());
+        target
+    }
+
+    fn set_busy(&mut self, now: Duration, is_busy: bool) {
+        self.busy_since = is_busy.then_some(now);
+        self.sample_end = now + BUFFERED_WORK.saturating_sub(self.sample_time);
+    }
+
+    fn end_sample(&mut self, current: u32) -> Option<u32> {
         let average_bytes = std::mem::take(&mut self.sample_bytes) / self.sample_messages as usize;
         let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
         let ideal =

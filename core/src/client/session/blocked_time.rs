@@ -52,6 +52,7 @@ pub(super) struct PendingSend(BlockedTime);
 
 impl PendingSend {
     /// Returns `None` outside [`BlockedTime::measure`].
+    #[inline]
     pub(super) fn begin() -> Option<Self> {
         let time = CURRENT.try_with(BlockedTime::clone).ok()?;
         {

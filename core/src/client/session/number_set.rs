@@ -13,10 +13,12 @@ pub(super) struct NumberSet {
 }
 
 impl NumberSet {
+    #[inline]
     pub(super) fn len(&self) -> u64 {
         self.earlier.len() as u64 + (self.run.end - self.run.start)
     }
 
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.run.is_empty() && self.earlier.is_empty()
     }
@@ -41,10 +43,19 @@ impl NumberSet {
         Some((self.ranges().next()?.start, self.ranges().next_back()?.end - 1))
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, number: u64) {
         if number == self.run.end {
             self.run.end += 1;
-        } else if number > self.run.end || self.is_empty() {
+        } else if self.is_empty() {
+            self.run = number..number + 1;
+        } else {
+            self.insert_out_of_sequence(number);
+        }
+    }
+
+    fn insert_out_of_sequence(&mut self, number: u64) {
+        if number > self.run.end {
             self.earlier.extend(self.run.clone());
             self.run = number..number + 1;
         } else if number < self.run.start {
@@ -53,7 +64,16 @@ impl NumberSet {
     }
 
     /// Removes `number`, and returns whether it was in the set.
+    #[inline]
     pub(super) fn remove(&mut self, number: u64) -> bool {
+        if number == self.run.start && !self.run.is_empty() {
+            self.run.start += 1;
+            return true;
+        }
+        self.remove_out_of_sequence(number)
+    }
+
+    fn remove_out_of_sequence(&mut self, number: u64) -> bool {
         if !self.run.contains(&number) {
             return self.earlier.remove(&number);
         }

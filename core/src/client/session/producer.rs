@@ -240,7 +240,9 @@ pub fn set_send_headers(
     options: &SendOptions,
     now: Timestamp,
 ) {
-    message.set_amqp_sections(None);
+    if message.amqp_sections().is_some() {
+        message.set_amqp_sections(None);
+    }
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
@@ -252,7 +254,9 @@ pub fn set_send_headers(
     headers.expiration = time_to_live.map(|time_to_live| now.saturating_add(time_to_live));
     headers.delivery_count = 0;
     // A resent dead letter is a new message and must not inherit the old delivery count.
-    message.properties_mut_unchecked().remove(DELIVERY_COUNT);
+    if message.properties().get(DELIVERY_COUNT).is_some() {
+        message.properties_mut_unchecked().remove(DELIVERY_COUNT);
+    }
     if let Some(delay) = options.delivery_delay.filter(|delay| !delay.is_zero()) {
         message.properties_mut_unchecked().set_unchecked(DELIVERY_TIME, long(now.saturating_add(delay).0));
     }
