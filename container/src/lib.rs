@@ -12,6 +12,7 @@ pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
+pub mod settlement;
 
 #[doc(hidden)]
 pub use application::extension;

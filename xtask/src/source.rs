@@ -1,4 +1,4 @@
-//! Checks the source code for I/O in the broker state machine and for unsafe code. The checks operate on Rust
+//! Checks the source code for I/O in the state machines and for unsafe code. The checks operate on Rust
 //! tokens, so they ignore comments and string literals.
 
 use std::path::PathBuf;
@@ -8,17 +8,24 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use crate::workspace::{Workspace, report_violations};
 
-/// Identifiers that indicate I/O, threads or clocks. The broker state machine must not use them, because it
+/// Identifiers that indicate I/O, threads or clocks. A state machine must not use them, because it
 /// has to be deterministic for tests to replay it.
 const IO_IDENTIFIERS: &[&str] =
     &["tokio", "thread", "Instant", "SystemTime", "File", "TcpStream", "UdpSocket"];
+
+/// Identifiers through which the settlement machine could wait, read the time or share its state.
+const SHARING_IDENTIFIERS: &[&str] =
+    &["async", "Clock", "Mutex", "RwLock", "atomic", "parking_lot", "OwnedSession", "Delivery"];
 
 /// Identifiers found in a source file, as `(line, identifier)` pairs. Line numbers start at 1.
 type Identifiers = Vec<(usize, String)>;
 
 pub(crate) fn check_sans_io(workspace: &Workspace) -> Result<()> {
     let violations = scan(&workspace.rust_files("broker/src/machine")?, find_io)?;
-    report_violations("the broker state machine must not use I/O, threads or clocks", &violations)
+    report_violations("the broker state machine must not use I/O, threads or clocks", &violations)?;
+    let settlement = [workspace.metadata.workspace_root.join("container/src/settlement.rs").into()];
+    let violations = [scan(&settlement, find_io)?, scan(&settlement, find_sharing)?].concat();
+    report_violations("the settlement machine must not use I/O, threads, clocks or locks", &violations)
 }
 
 pub(crate) fn check_unsafe(workspace: &Workspace) -> Result<()> {
@@ -44,12 +51,19 @@ fn scan(files: &[PathBuf], find: fn(&str) -> Result<Identifiers>) -> Result<Vec<
     Ok(violations)
 }
 
-/// Finds uses of `IO_IDENTIFIERS` in `source`. Everything after the first `#[cfg(test)]` is treated as test
-/// code and ignored.
 fn find_io(source: &str) -> Result<Identifiers> {
+    find_in_product(source, IO_IDENTIFIERS)
+}
+
+fn find_sharing(source: &str) -> Result<Identifiers> {
+    find_in_product(source, SHARING_IDENTIFIERS)
+}
+
+/// Finds uses of `names` in `source`. Everything after the first `#[cfg(test)]` is treated as test code and ignored.
+fn find_in_product(source: &str, names: &[&str]) -> Result<Identifiers> {
     let last_line = source.lines().take_while(|line| line.trim() != "#[cfg(test)]").count();
     let mut matches = identifiers(source)?;
-    matches.retain(|(line, name)| *line <= last_line && IO_IDENTIFIERS.contains(&name.as_str()));
+    matches.retain(|(line, name)| *line <= last_line && names.contains(&name.as_str()));
     Ok(matches)
 }
 

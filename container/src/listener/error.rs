@@ -8,6 +8,7 @@ use std::time::Duration;
 use corriere_templates::TemplateError;
 
 use super::ShuttingDown;
+use crate::settlement::Disposition;
 
 /// A postponed message keeps its position and has no limit, so without a delay it would starve the others.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
@@ -36,28 +37,6 @@ pub struct ListenerError {
 enum Condition {
     Outage,
     Duplicate,
-}
-
-/// The action to take on a message whose handler failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Disposition {
-    /// Redeliver the message, up to the redelivery policy's limit.
-    Redeliver {
-        /// The delay before redelivery. If `None`, the redelivery policy determines the delay.
-        delay: Option<Duration>,
-    },
-    /// Redeliver the message without counting the attempt towards the redelivery limit.
-    ///
-    /// If the error is back pressure, such as a full destination, the delay ends when the listener pauses or stops.
-    Postpone {
-        /// The delay before redelivery.
-        delay: Duration,
-    },
-    /// Move the message to the dead-letter queue immediately.
-    DeadLetter,
-    /// Acknowledge and drop the message.
-    Discard,
 }
 
 impl ListenerError {
@@ -398,6 +377,14 @@ mod tests {
         let error = handler().unwrap_err();
         assert_eq!(error.disposition(), Disposition::Redeliver { delay: None });
         assert_eq!(error.chain(), "invalid total: invalid digit found in string");
+    }
+
+    #[test]
+    fn message_is_postponed_for_at_least_100_ms() {
+        for (requested, applied) in [(0, 100), (99, 100), (101, 101)] {
+            let error = ListenerError::postpone(Duration::from_millis(requested), "not yet");
+            assert_eq!(error.disposition(), Disposition::Postpone { delay: Duration::from_millis(applied) });
+        }
     }
 
     #[test]

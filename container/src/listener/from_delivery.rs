@@ -147,7 +147,7 @@ impl FromDelivery for Shutdown {
 impl FromDelivery for Session {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let session = invocation.session().clone();
-        session.settle_alone().await?;
+        session.take_turn().await?;
         Ok(session)
     }
 }

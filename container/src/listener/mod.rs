@@ -28,12 +28,12 @@ pub use batch::Batch;
 pub use blocking::call_blocking;
 pub use definition::{ListenerDef, ListenerRegistration};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
-pub use error::{Disposition, IntoListenerError, ListenerError, OrListenerError, secs};
+pub use error::{IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};
 pub use futures_core::future::BoxFuture;
 pub use handler::{Handler, HandlerFn, IntoHandler, reject_type_id};
 pub use header::FromHeader;
-pub use invocation::{Custody, FailedDelivery, Invocation, Participant};
+pub use invocation::{FailedDelivery, Invocation, Participant};
 pub use outcome::{IntoOutcome, Outcome};
 pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{
@@ -45,4 +45,5 @@ pub use shutdown::{Shutdown, ShuttingDown};
 pub use valid::Valid;
 
 pub use crate::config::{AckMode, AckModeError, Concurrency, ConcurrencyError};
+pub use crate::settlement::{Custody, Disposition};
 pub(crate) use thread::ListenerThread;

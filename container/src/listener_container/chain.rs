@@ -60,7 +60,12 @@ impl Chain {
 
     /// Returns the pause that the middleware currently requests, if any. If several layers request a pause, a
     /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
+    #[inline]
     pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
+        if self.layers.is_empty() { None } else { self.longest_pause(clock) }
+    }
+
+    fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses
             .filter(|pause| clock.steady() < pause.until)

@@ -9,13 +9,16 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::chain::Chain;
-use super::pool::BlockingRetry;
 use super::shared::Shared;
+use super::window::Window;
 use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
 };
 use crate::listener::current::ContainerId;
 use crate::listener::{AckMode, Concurrency, ListenerDef, Shutdown};
+
+const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
+    behind them; repair what fails, or lower `redelivery.maximum_redeliveries` or its delays";
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -149,7 +152,9 @@ impl ListenerContainer {
 
     /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
     pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
-        let sessions = self.shared().pool().busy_sessions();
+        let windows = self.shared().pool().windows();
+        let busy = windows.iter().filter(|(_, window)| window.has_current());
+        let sessions: Vec<_> = busy.map(|(_, window)| window.session.session().clone()).collect();
         let awaited = |session| corriere_templates::requests::awaited(|it| it.session.is_same(session)).pop();
         sessions.iter().filter_map(awaited).map(|request| request.destination).collect()
     }
@@ -265,13 +270,22 @@ impl ListenerContainer {
     pub fn status(&self) -> ContainerStatus {
         let shared = self.shared();
         let summary = shared.pool().summary();
-        let stalled = shared.pool().stalled(shared.settings.options.stall_threshold);
-        let retries = shared.pool().blocking_retries();
-        let is_running = shared.state() == ContainerState::Running;
+        let windows = shared.pool().windows();
         let threshold = shared.settings.options.stall_threshold;
-        let blocking_retry = retries.iter().find(|retry| is_running && retry.since.elapsed() >= threshold);
+        let is_stalled =
+            |window: &Window| window.activities().iter().any(|it| it.started_at.elapsed() >= threshold);
+        let stalled = windows.iter().filter(|(_, window)| is_stalled(window)).count();
+        let retries = shared.pool().blocking_retries(shared.settings.clock.now());
+        let held_up = match retries.iter().find(|retry| retry.since.elapsed() >= threshold) {
+            _ if shared.state() != ContainerState::Running => None,
+            Some(retry) => Some(retry.describe()),
+            None => windows
+                .iter()
+                .any(|(_, window)| window.is_full_of_retries())
+                .then(|| FULL_OF_RETRIES.to_owned()),
+        };
         ContainerStatus {
-            held_up: blocking_retry.map(BlockingRetry::describe),
+            held_up,
             state: shared.state(),
             workers: summary.workers,
             busy: summary.busy,

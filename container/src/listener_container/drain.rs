@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use corriere_core::Session;
+use corriere_core::client::OwnedSession;
 use futures_util::future::join_all;
 
-use super::pool::ActiveInvocation;
-use super::settlement::notify;
+use super::report::notify;
 use super::shared::Shared;
+use super::window::Activity;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
 use crate::listener::AckMode;
+use crate::settlement::interrupted;
 
 /// Timeout for each cleanup step (aborting tasks, releasing messages, closing), in case the broker is
 /// unresponsive.
@@ -55,9 +56,9 @@ pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
 }
 
 /// Takes the session of a worker that exits, and keeps it if the application may still be processing its messages.
-pub(super) fn leave_session(shared: &Shared, session: Session) {
+pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
     if shared.settings.acknowledge == AckMode::Manual && shared.is_stopping() {
-        shared.manual_sessions.lock().push(session);
+        shared.manual_sessions.lock().push(session.clone());
     }
 }
 
@@ -107,24 +108,24 @@ async fn wait_for_workers(shared: &Shared) {
 
 /// Aborts the handlers that exceeded the shutdown timeout, then releases their messages for redelivery.
 async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
-    let invocations = shared.pool().invocations();
+    let windows = shared.pool().windows();
     for task in shared.pool().tasks() {
         task.abort();
     }
     let workers_stopped = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(shared));
     // Workers that outlast the timeout are reported below.
     let _ = workers_stopped.await;
-    let unfinished: Vec<_> = invocations
-        .into_iter()
-        .filter(|(_, invocation)| !invocation.finished.load(Ordering::Acquire))
-        .collect();
-    let tasks: Vec<_> = unfinished
-        .into_iter()
-        .map(|(worker, invocation)| {
-            let shared = Arc::clone(shared);
-            tokio::spawn(async move { release_abandoned(&shared, worker, &invocation).await })
-        })
-        .collect();
+    let mut tasks = Vec::new();
+    for (worker, window) in windows {
+        // A worker whose handler blocks its thread has not done this itself.
+        window.abandon();
+        for activity in window.take_abandoned() {
+            let (shared, session) = (Arc::clone(shared), window.session.clone());
+            tasks.push(tokio::spawn(
+                async move { release_abandoned(&shared, worker, &session, &activity).await },
+            ));
+        }
+    }
     let mut abandoned = Vec::with_capacity(tasks.len());
     for task in tasks {
         // Joining cannot fail, because the tasks that release the messages neither panic nor get aborted.
@@ -137,7 +138,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
 async fn release_abandoned(
     shared: &Shared,
     worker: u64,
-    invocation: &ActiveInvocation,
+    session: &OwnedSession,
+    invocation: &Activity,
 ) -> AbandonedInvocation {
     let reason = if invocation.has_succeeded {
         "the reply or commit was not confirmed before the shutdown timeout"
@@ -152,7 +154,7 @@ async fn release_abandoned(
         // The aborted worker has requeued the message or submitted its commit, and neither is confirmed.
         DeliveryOutcome::Unsettled
     } else {
-        match tokio::time::timeout(STEP_TIMEOUT, invocation.delivery.session().requeue_interrupted()).await {
+        match tokio::time::timeout(STEP_TIMEOUT, session.recover(interrupted())).await {
             // If a commit is still in flight, its outcome is unknown.
             Ok(Ok(())) if was_settled => DeliveryOutcome::FailedAfterSettling,
             Ok(Ok(())) => DeliveryOutcome::Redelivered,
@@ -190,7 +192,7 @@ async fn close_connection(shared: &Shared) {
     let Some(connection) = shared.connector.take() else { return };
     let closing = tokio::spawn(async move {
         // This fails only if the session or its connection has ended, which has returned the messages.
-        join_all(sessions.iter().map(Session::requeue_interrupted)).await;
+        join_all(sessions.iter().map(|session| session.recover(interrupted()))).await;
         connection.close().await
     });
     if let Ok(Ok(Err(error))) = tokio::time::timeout(STEP_TIMEOUT, closing).await {

@@ -1,4 +1,4 @@
-//! Classifies and logs the failures of a handler.
+//! Turns the error of a handler into plain data, and tells the sender of a request about it.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use corriere_core::{AcknowledgeMode, Delivery, Error};
 use corriere_templates::telemetry::SendObservation;
 use corriere_templates::{ConversionError, TemplateError, requests};
 
-use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};
-use crate::listener::{Custody, Disposition, FailedDelivery, Invocation, ListenerError};
+use super::ContainerSettings;
+use crate::listener::{FailedDelivery, Invocation, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
+use crate::settlement::{Custody, Failure};
 
 /// How long a full reply queue can delay a worker that reports a failure.
 const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,96 +20,68 @@ const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("cannot send reply: {0}")]
 pub(super) struct ReplyError(#[source] pub(super) Error);
 
-/// An error from running the handler or sending its reply. It is stored as text, so formatting or dropping it
-/// cannot run user code.
-pub(super) struct Failure {
-    pub(super) kind: CauseKind,
-    pub(super) text: String,
-    /// The reason that the sender of a request may see.
-    pub(super) rejection: Option<String>,
+/// What the sender of a failed request may learn.
+#[derive(Default)]
+pub(super) struct Refusal {
+    /// The reason that the handler has given for the sender.
+    rejection: Option<String>,
     /// Whether a payload could not be decoded.
     is_unreadable: bool,
-    pub(super) disposition: Disposition,
-    pub(super) panicked: bool,
-    /// Whether a participant has stored the message for another attempt, which replaces the disposition.
-    pub(super) is_stored: bool,
 }
 
-impl Failure {
-    /// Converts a handler error, catching panics from its `Display` and `Drop` implementations.
-    pub(super) fn from_error(error: ListenerError) -> Self {
-        let disposition = error.disposition();
-        let is_panic = error.source().is::<HandlerPanic>();
-        let conversion = error.source().downcast_ref::<ConversionError>();
-        let is_unreadable = conversion
-            .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
-        let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
-        let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
-        let text = catch_panic_sync(|| error.chain())
-            .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
-        let dropped = catch_panic_sync(|| drop(error))
-            .map_err(|panic| format!("listener failed, and dropping its error panicked: {panic}"));
-        let panicked = is_panic || text.is_err() || dropped.is_err();
-        // If dropping the error panicked, still report the handler's error message, which is more useful than
-        // the panic message.
-        Self {
-            kind,
-            text: text.unwrap_or_else(|panic| panic),
-            rejection,
-            is_unreadable,
-            disposition,
-            panicked,
-            is_stored: false,
+/// Shows the error of a single message to the error handler, which can change its disposition, and then to the
+/// participants. A handler that has stopped early for a shutdown has not failed, so nobody learns of that.
+pub(super) async fn resolve(
+    mut error: ListenerError,
+    invocation: &mut Invocation,
+    is_batch: bool,
+    handler: Option<&dyn ErrorHandler>,
+) -> (Failure, Refusal) {
+    invocation.roll_back_participants();
+    let is_interrupted = invocation.is_interrupted_by(&error);
+    if is_interrupted || is_batch {
+        return describe(error, is_interrupted);
+    }
+    if let Some(handler) = handler {
+        match catch_panic(|| handler.on_error(&error, invocation)).await {
+            Ok(disposition) => error = error.with_disposition(disposition),
+            Err(panic) => tracing::error!(listener = invocation.listener(), panic, "error handler panicked"),
         }
     }
+    let (mut failure, refusal) = describe(error, false);
+    let offer = FailedDelivery { kind: failure.kind, disposition: failure.disposition, text: &failure.text };
+    failure.custody = invocation.offer_failure(offer).await;
+    (failure, refusal)
+}
 
-    /// Builds a `Failure` from a listener error. If an error handler is configured, it is called first and
-    /// can change the error's disposition.
-    pub(super) async fn resolve(
-        mut error: ListenerError,
-        invocation: &Invocation,
-        handler: Option<&dyn ErrorHandler>,
-    ) -> Self {
-        if let Some(handler) = handler {
-            match catch_panic(|| handler.on_error(&error, invocation)).await {
-                Ok(disposition) => error = error.with_disposition(disposition),
-                Err(panic) => {
-                    tracing::error!(listener = invocation.listener(), panic, "error handler panicked");
-                }
-            }
-        }
-        Self::from_error(error)
-    }
+/// Converts a handler error, catching panics from its `Display` and `Drop` implementations.
+fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
+    let disposition = error.disposition();
+    let is_panic = error.source().is::<HandlerPanic>();
+    let conversion = error.source().downcast_ref::<ConversionError>();
+    let is_unreadable = conversion
+        .is_some_and(|it| !matches!(it, ConversionError::Write { .. } | ConversionError::Field { .. }));
+    let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
+    let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
+    let text = catch_panic_sync(|| error.chain())
+        .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
+    let dropped = catch_panic_sync(|| drop(error));
+    let panicked = is_panic || text.is_err() || dropped.is_err();
+    // If dropping the error panicked, still report the handler's error message, which is more useful than
+    // the panic message.
+    let text = text.unwrap_or_else(|panic| panic);
+    let failure = Failure { disposition, kind, text, panicked, is_interrupted, custody: Custody::Broker };
+    (failure, Refusal { rejection, is_unreadable })
+}
 
-    /// Offers the message to the participants of `invocation`, and returns what remains for the broker to do.
-    pub(super) async fn offer_to_participant(mut self, invocation: &mut Invocation) -> Self {
-        let failure = FailedDelivery { kind: self.kind, disposition: self.disposition, text: &self.text };
-        match invocation.offer_failure(failure).await {
-            Custody::Broker => {}
-            Custody::BackPressure => self.kind = CauseKind::Resource,
-            Custody::Exhausted => self.disposition = Disposition::DeadLetter,
-            Custody::Stored => self.is_stored = true,
-        }
-        self
-    }
-
-    /// Tells the sender of the request `delivery` that no result will come, unless it will be redelivered.
-    /// `was_last_attempt` says that the container has released the delivery, and that it was the last one allowed.
-    pub(super) async fn fail_caller(
+impl Refusal {
+    /// Tells the sender of the request `delivery` that no result will come.
+    pub(super) async fn tell_caller(
         &self,
         settings: &ContainerSettings,
         is_responder: bool,
         delivery: &Delivery,
-        was_last_attempt: bool,
     ) {
-        let is_final = match self.disposition {
-            Disposition::DeadLetter | Disposition::Discard => true,
-            Disposition::Postpone { .. } => false,
-            Disposition::Redeliver { .. } => was_last_attempt && self.kind == CauseKind::Failure,
-        };
-        if !is_final || self.is_stored {
-            return;
-        }
         let reason = self
             .rejection
             .as_deref()
@@ -164,26 +137,4 @@ fn classify(error: &ListenerError) -> CauseKind {
         next = error.source();
     }
     CauseKind::Failure
-}
-
-/// Logs one line for a failed delivery.
-pub(super) fn log(report: &DeliveryReport) {
-    let Some(failure) = &report.failure else { return };
-    let outcome = match report.outcome {
-        // After the last attempt, the provider logs the move to the dead-letter queue.
-        DeliveryOutcome::Redelivered => "returned to the broker",
-        DeliveryOutcome::Stored => "stored for another attempt",
-        DeliveryOutcome::DeadLettered => "dead-lettered",
-        DeliveryOutcome::Discarded => "discarded",
-        DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",
-        DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
-    };
-    tracing::warn!(
-        listener = report.listener,
-        message_id = report.jms_message_id(),
-        attempt = report.delivery_count,
-        error = failure,
-        outcome,
-        "listener failed"
-    );
 }

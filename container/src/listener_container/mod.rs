@@ -1,8 +1,8 @@
 //! Listener containers, the counterpart of Spring's `DefaultMessageListenerContainer`.
 //!
 //! A [`ListenerContainer`] has one connection and a pool of workers. Each worker has its own session and
-//! consumer. For each delivery, a worker calls the handler, sends the reply and settles the message. It leaves
-//! the last two steps to its `settler` if they would have to wait for the broker.
+//! consumer. For each delivery, a worker calls the handler. Its [settlement machine](crate::settlement) decides
+//! what follows, and its `settler` carries that out.
 //!
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
@@ -21,19 +21,23 @@ mod metrics;
 mod observer;
 mod pool;
 mod registry;
+mod reply;
+mod report;
 mod settings;
-mod settlement;
 mod settler;
 mod shared;
 mod span;
 mod status;
 mod watchdog;
+mod window;
 mod worker;
 
 pub use container::ListenerContainer;
 pub use error::ContainerError;
-pub use observer::{DeliveryObserver, DeliveryOutcome, DeliveryReport, SlowListener};
+pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::ContainerSet;
 pub use registry::ListenerRegistry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};
+
+pub use crate::settlement::DeliveryOutcome;

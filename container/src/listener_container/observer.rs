@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use corriere_core::{Destination, MessageId};
 
+use crate::settlement::DeliveryOutcome;
+
 /// Observes a container's delivery outcomes and slow-consumer events.
 pub trait DeliveryObserver: Debug + Send + Sync {
     /// Called with the outcome of each delivery, which can be after the worker has started later handlers. The
@@ -60,29 +62,4 @@ impl DeliveryReport {
             None => self.message_id.as_ref().map(ToString::to_string),
         }
     }
-}
-
-/// The outcome of a delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum DeliveryOutcome {
-    /// The handler succeeded and the container acknowledged the message. Automatic acks are pipelined,
-    /// so the broker may receive the ack later.
-    Settled,
-    /// The handler succeeded in `manual` mode, where the application must acknowledge the message.
-    LeftToListener,
-    /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the redelivery
-    /// limit.
-    Redelivered,
-    /// A saga's method failed. The message was stored with its instance for another attempt, and acknowledged.
-    Stored,
-    /// The handler failed and the message was dead-lettered.
-    DeadLettered,
-    /// The handler failed and the message was dropped without being dead-lettered.
-    Discarded,
-    /// The handler failed after it had already settled the message itself, for example by acknowledging it.
-    FailedAfterSettling,
-    /// The container could not report the handler's result to the broker, so the broker will redeliver the
-    /// message.
-    Unsettled,
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use corriere_core::Delivery;
+use corriere_core::{Delivery, Timestamp};
 use tokio::task::AbortHandle;
 
-use crate::listener::{Concurrency, ListenerThread};
+use super::window::Window;
+use crate::listener::Concurrency;
 
 /// Tracks a container's workers and decides when to add or retire one.
 #[derive(Debug)]
@@ -22,9 +22,8 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct Entry {
     subscribed: bool,
-    invocation: Option<ActiveInvocation>,
-    /// The oldest message whose handler has returned, but whose reply or commit is not confirmed yet.
-    settling: Option<ActiveInvocation>,
+    /// The unsettled messages of the worker's session, if it has one.
+    window: Option<Arc<Window>>,
     /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
     /// nothing else until the delay has passed.
     awaits_redelivery: bool,
@@ -40,9 +39,21 @@ pub(super) struct BlockingRetry {
     pub(super) message_id: String,
     /// The time of the first failure.
     pub(super) since: Instant,
+    /// The time at which the broker removes the message, which ends the wait.
+    pub(super) expiration: Option<Timestamp>,
 }
 
 impl BlockingRetry {
+    /// Returns `None` if the message has no id.
+    pub(super) fn of(delivery: &Delivery) -> Option<Self> {
+        let headers = delivery.headers();
+        Some(Self {
+            message_id: headers.jms_message_id()?,
+            since: Instant::now(),
+            expiration: headers.expiration,
+        })
+    }
+
     pub(super) fn describe(&self) -> String {
         format!(
             "the retries of message {} have held up later messages for longer than `stall_threshold`; to let them \
@@ -54,26 +65,13 @@ impl BlockingRetry {
 }
 
 impl Entry {
+    fn is_handling(&self) -> bool {
+        self.window.as_deref().is_some_and(Window::has_current)
+    }
+
     fn is_available(&self) -> bool {
-        self.invocation.is_none() && !self.awaits_redelivery
+        !self.is_handling() && !self.awaits_redelivery
     }
-
-    fn invocations(&self) -> impl Iterator<Item = &ActiveInvocation> {
-        self.settling.iter().chain(&self.invocation)
-    }
-}
-
-/// A handler invocation in progress.
-#[derive(Clone, Debug)]
-pub(super) struct ActiveInvocation {
-    pub(super) delivery: Delivery,
-    pub(super) started_at: Instant,
-    /// Whether the handler has succeeded, so that the message only waits for its reply or commit.
-    pub(super) has_succeeded: bool,
-    /// Set once the delivery has an outcome.
-    pub(super) finished: Arc<AtomicBool>,
-    /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
-    pub(super) thread: Option<Arc<ListenerThread>>,
 }
 
 /// Worker counts by state.
@@ -106,17 +104,16 @@ impl Pool {
             |predicate: fn(&Entry) -> bool| self.workers.values().filter(|worker| predicate(worker)).count();
         Summary {
             workers: self.workers.len(),
-            busy: count(|worker| worker.invocation.is_some() || worker.settling.is_some()),
+            busy: count(|worker| worker.window.as_deref().is_some_and(Window::is_busy)),
             available: count(Entry::is_available),
             subscribed: count(|worker| worker.subscribed),
-            ready: count(|worker| worker.subscribed || worker.invocation.is_some()),
+            ready: count(|worker| worker.subscribed || worker.is_handling()),
         }
     }
 
-    /// Returns the sessions of the workers that are running the handler.
-    pub(super) fn busy_sessions(&self) -> Vec<corriere_core::Session> {
-        let invocations = self.workers.values().filter_map(|worker| worker.invocation.as_ref());
-        invocations.map(|invocation| invocation.delivery.session().clone()).collect()
+    /// Returns the window of each worker that has a session, with the worker's id.
+    pub(super) fn windows(&self) -> Vec<(u64, Arc<Window>)> {
+        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.window.clone()?))).collect()
     }
 
     /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
@@ -157,48 +154,38 @@ impl Pool {
         }
     }
 
-    pub(super) fn set_invocation(&mut self, id: u64, invocation: Option<ActiveInvocation>) {
+    pub(super) fn set_window(&mut self, id: u64, window: Option<Arc<Window>>) {
         if let Some(worker) = self.workers.get_mut(&id) {
-            if invocation.is_some() {
-                worker.awaits_redelivery = false;
-            } else if !worker.awaits_redelivery {
-                worker.blocking_retry = None;
-            }
-            worker.invocation = invocation;
+            worker.window = window;
         }
     }
 
-    /// Records that the worker's handler has returned and left its message to the settler.
-    pub(super) fn start_settling(&mut self, id: u64) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            let invocation = worker.invocation.take();
-            if worker.settling.is_none() {
-                worker.settling = invocation.map(|it| ActiveInvocation { has_succeeded: true, ..it });
-            }
-        }
-    }
-
-    /// Records that the worker's handler has succeeded, and that the worker itself waits for the reply or commit.
-    pub(super) fn start_settling_alone(&mut self, id: u64) {
-        if let Some(invocation) = self.workers.get_mut(&id).and_then(|worker| worker.invocation.as_mut()) {
-            invocation.has_succeeded = true;
-        }
-    }
-
-    pub(super) fn set_settling(&mut self, id: u64, oldest: Option<ActiveInvocation>) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.settling = oldest;
-        }
-    }
-
-    /// Marks the worker as unavailable until its next handler invocation. `blocker` is the id of the released message,
-    /// if the worker receives no other in the meantime.
-    pub(super) fn await_redelivery(&mut self, id: u64, blocker: Option<String>) {
+    /// Marks the worker as unavailable until it receives a message. `blocker` is the released message, if the worker
+    /// receives no other in the meantime.
+    pub(super) fn await_redelivery(&mut self, id: u64, blocker: Option<BlockingRetry>) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.awaits_redelivery = true;
-        if worker.blocking_retry.as_ref().map(|retry| &retry.message_id) != blocker.as_ref() {
-            worker.blocking_retry =
-                blocker.map(|message_id| BlockingRetry { message_id, since: Instant::now() });
+        let is_known = |new: &BlockingRetry| {
+            worker.blocking_retry.as_ref().is_some_and(|it| it.message_id == new.message_id)
+        };
+        if !blocker.as_ref().is_some_and(is_known) {
+            worker.blocking_retry = blocker;
+        }
+    }
+
+    /// Records that the worker has received a message, after it had released one.
+    pub(super) fn on_received(&mut self, id: u64) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.awaits_redelivery = false;
+        }
+    }
+
+    /// Records that the worker has handled that message. Unless it has released it too, nothing holds the worker up.
+    pub(super) fn on_handled(&mut self, id: u64) {
+        if let Some(worker) = self.workers.get_mut(&id)
+            && !worker.awaits_redelivery
+        {
+            worker.blocking_retry = None;
         }
     }
 
@@ -217,8 +204,10 @@ impl Pool {
         delay.is_some_and(|(start, length)| start.elapsed() < length)
     }
 
-    pub(super) fn blocking_retries(&self) -> Vec<BlockingRetry> {
-        self.workers.values().filter_map(|worker| worker.blocking_retry.clone()).collect()
+    /// Returns the messages that hold up a worker, except those that have expired by `now`.
+    pub(super) fn blocking_retries(&self, now: Timestamp) -> Vec<BlockingRetry> {
+        let retries = self.workers.values().filter_map(|worker| worker.blocking_retry.clone());
+        retries.filter(|retry| retry.expiration.is_none_or(|expiration| now < expiration)).collect()
     }
 
     pub(super) fn remove(&mut self, id: u64) {
@@ -256,18 +245,6 @@ impl Pool {
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
         self.workers.len() > bound && self.workers.remove(&id).is_some()
-    }
-
-    /// Returns each running handler and each worker's oldest unconfirmed message, with the worker's id.
-    pub(super) fn invocations(&self) -> Vec<(u64, ActiveInvocation)> {
-        let workers = self.workers.iter();
-        workers.flat_map(|(id, worker)| worker.invocations().map(|it| (*id, it.clone()))).collect()
-    }
-
-    /// Returns the number of workers that have been handling or settling a message for at least `threshold`.
-    pub(super) fn stalled(&self, threshold: Duration) -> usize {
-        let is_stalled = |invocation: &ActiveInvocation| invocation.started_at.elapsed() >= threshold;
-        self.workers.values().filter(|worker| worker.invocations().any(is_stalled)).count()
     }
 
     pub(super) fn tasks(&self) -> Vec<AbortHandle> {

@@ -150,8 +150,11 @@ impl ContainerSettings {
         let mut overrides =
             self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
         let is_sequential = self.concurrency.upper() == 1 || self.destination.consumer_exclusive();
-        // The occurrences of a job do not depend on each other.
-        let keeps_order = (is_sequential && self.job.is_none()) || overrides.non_blocking == Some(false);
+        if self.job.is_some() {
+            // The occurrences of a job do not depend on each other, whatever it inherits from a container or a URL.
+            overrides.non_blocking = Some(true);
+        }
+        let keeps_order = is_sequential || overrides.non_blocking == Some(false);
         overrides.scope = if keeps_order { RetryScope::GroupOrConsumer } else { RetryScope::Group };
         overrides
     }

@@ -1,455 +1,463 @@
-//! Settles a worker's finished messages while the worker runs the next handlers.
+//! Carries out what a worker's [settlement machine](crate::settlement) asks for, and decides nothing itself.
 //!
-//! The settler is a second future on the worker's task, so it runs whenever the worker suspends. It has one group of
-//! messages in flight. The messages that finish in the meantime form the next group. If the broker rejects a group,
-//! the settler retries its messages one at a time, which finds the responsible one. If that message's destination is
-//! merely full, the settler keeps retrying it, so that the handlers of the later messages need not run again.
+//! An action is carried out at once. A step is a second future on the worker's task, so it advances whenever the worker
+//! or its handler suspends.
 
-use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
+use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::Poll;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
 use std::time::Duration;
 
-use corriere_core::client::{Input, Pipeline, Rejection, Step};
-use corriere_core::provider::Cause;
-use corriere_core::{Error, Release, Session};
-use corriere_templates::telemetry::SendObservation;
-use futures_util::future::{Either, join_all, select};
-use parking_lot::Mutex;
+use corriere_core::client::{Output, OwnedSession, Rejected, Rejection};
+use corriere_core::panic::catch_panic;
+use corriere_core::provider::{Capability, Cause};
+use corriere_core::{Clock, Delivery, Error, Session};
+use futures_util::future::{Either, select, try_join_all};
+use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
 
 use super::chain::Chain;
-use super::failure::{Failure, ReplyError};
-use super::pool::ActiveInvocation;
-use super::settlement::{self, SessionState, Settlement};
+use super::failure::{self, ReplyError};
 use super::shared::Shared;
-use super::{ContainerState, DeliveryOutcome};
-use crate::listener::{AckMode, Disposition, Invocation, ListenerError};
+use super::window::{Call, Job, Window, WorkerMachine};
+use super::{ContainerState, report};
+use crate::listener::BoxFuture;
+use crate::settlement::{
+    self, Action, Arrival, DeliveryOutcome, Ending, Release, Remedy, Report, Resolution, Run, Setup, Step,
+    Transaction,
+};
 
-/// How long a paused or stopping worker waits for one message's outputs before it takes them to be blocked.
-const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
-/// Flow control rejects a group at once, but blocks a single message without telling the client. If that message is
-/// unconfirmed for this long, the worker runs at most [`MAX_MESSAGES_AHEAD`] further.
-const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
-/// The number of finished messages that may wait behind a slow one. They keep a merely distant broker busy.
-const MAX_MESSAGES_AHEAD: usize = 32;
-/// The first delay before outputs are resent to a full destination. It doubles up to [`MAX_RETRY_DELAY`].
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// A message whose handler has succeeded, with everything that is needed to report its outcome.
-pub(super) struct Finished {
-    pub(super) invocation: Invocation,
-    pub(super) activity: ActiveInvocation,
-    pub(super) span: Span,
-    pub(super) reply: Option<SendObservation>,
-    /// Dropping the input lets the worker go on, so it is dropped only after the outcome has been reported.
-    pub(super) input: Input,
-}
-
-pub(super) struct Settler {
-    shared: Arc<Shared>,
-    chain: Arc<Chain>,
+pub(super) struct Settler<'a> {
+    shared: &'a Arc<Shared>,
+    chain: &'a Chain,
     worker: u64,
-    pub(super) pipeline: Pipeline,
-    /// Whether a rejected commit has no effect. If not, as on RabbitMQ, retrying a group would duplicate sends.
-    has_atomic_commits: bool,
-    state: Mutex<State>,
+    pub(super) window: Arc<Window>,
+    clock: Clock,
+    /// Whether the pool may take the worker to be waiting for a redelivery.
+    has_released: AtomicBool,
+    /// Whether a message has gone back to the broker without an outcome.
+    has_requeued: AtomicBool,
 }
 
-#[derive(Default)]
-struct State {
-    waiting: VecDeque<Finished>,
-    /// Whether the waiting messages settle one at a time, after a rejection or because their consumer has been closed.
-    /// The worker receives nothing meanwhile.
-    is_recovering: bool,
-    /// Whether the session must be replaced.
-    is_broken: bool,
-    /// The monotonic time at which the group in flight was submitted, if it is a single message.
-    single_since: Option<Duration>,
-    /// The latest delay before the oldest message was retried, or zero.
-    retry_delay: Duration,
-}
-
-/// The group that is being settled. If the worker is aborted, the group returns to the waiting messages.
-struct InFlight<'a> {
-    settler: &'a Settler,
-    group: Vec<Finished>,
-}
-
-impl InFlight<'_> {
-    fn finish(mut self) -> Vec<Finished> {
-        std::mem::take(&mut self.group)
-    }
-}
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        if !self.group.is_empty() {
-            self.settler.put_back(std::mem::take(&mut self.group));
-        }
-    }
-}
-
-impl Settler {
-    /// Creates a settler for `session`. Returns `None` if the listener's messages have nothing to wait for, or
-    /// always settle alone.
-    pub(super) fn new(
-        shared: &Arc<Shared>,
-        chain: &Arc<Chain>,
-        worker: u64,
-        session: &Session,
-    ) -> Option<Self> {
-        let has_round_trip = shared.listener.replies || session.is_transacted();
-        if !has_round_trip || shared.listener.batch || shared.settings.acknowledge == AckMode::Manual {
-            return None;
-        }
-        // A saga must record the outcome of each message before the message is acknowledged.
-        if shared.listener.saga.is_some() {
-            return None;
-        }
-        // Such a worker waits for each message anyway. It must count as unavailable meanwhile, or the pool would not grow.
-        if shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
-            return None;
-        }
-        let can_pipeline = shared.settings.factory.provider().is_ok_and(|it| it.can_pipeline_outputs());
-        // A listener with non-blocking redelivery has given up the order of its outputs.
-        if !can_pipeline && shared.settings.options.redelivery.non_blocking != Some(true) {
-            return None;
-        }
-        Some(Self {
-            shared: Arc::clone(shared),
-            chain: Arc::clone(chain),
+impl<'a> Settler<'a> {
+    pub(super) fn new(shared: &'a Arc<Shared>, chain: &'a Chain, worker: u64, session: &Session) -> Self {
+        let window = Window::new(session, |session| setup(shared, session));
+        shared.pool().set_window(worker, Some(Arc::clone(&window)));
+        Self {
+            shared,
+            chain,
             worker,
-            pipeline: session.pipeline()?,
-            has_atomic_commits: shared
-                .settings
-                .factory
-                .provider()
-                .is_ok_and(|it| it.has_atomic_transactions()),
-            state: Mutex::default(),
-        })
+            window,
+            clock: session.connection().clock().clone(),
+            // The worker's previous session may have released one.
+            has_released: AtomicBool::new(true),
+            has_requeued: AtomicBool::new(false),
+        }
     }
 
-    /// Runs `work`, and settles the messages that it submits whenever it is suspended.
+    /// Runs `work`, and takes the machine's steps whenever it is suspended.
     pub(super) async fn run_with<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
-        let mut settling = Box::pin(self.run());
+        let mut step = None;
         poll_fn(|context| {
-            // `work` can use up the task's budget, so the settler looks for responses first.
-            let _ = settling.as_mut().poll(context);
-            let poll = work.as_mut().poll(context);
-            let _ = settling.as_mut().poll(context);
-            poll
+            self.window.poll_task(context.waker(), || {
+                // `work` can use up the task's budget, so the broker's responses come first.
+                if step.is_some() {
+                    self.advance(&mut step, context);
+                }
+                let poll = work.as_mut().poll(context);
+                if step.is_none() && self.window.is_busy() {
+                    self.advance(&mut step, context);
+                }
+                poll
+            })
         })
         .await
     }
 
-    pub(super) fn submit(&self, finished: Finished) {
-        self.shared.pool().start_settling(self.worker);
-        self.state.lock().waiting.push_back(finished);
+    /// Adds a message whose handler is about to start.
+    #[inline]
+    pub(super) fn begin(&self, job: Job, arrival: Arrival) {
+        let mut machine = self.window.lock();
+        machine.on_received(job, arrival);
+        self.window.publish(&machine);
     }
 
-    pub(super) fn is_broken(&self) -> bool {
-        self.state.lock().is_broken
+    /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
+    #[inline]
+    pub(super) fn finish(&self, ending: Ending, call: Option<Box<Call>>, reply: Option<Output>) -> bool {
+        let mut machine = self.window.lock();
+        if let Some(reply) = reply {
+            let bytes = reply.size();
+            machine.on_output(reply, bytes);
+        }
+        if call.is_some()
+            && let Some(job) = machine.newest()
+        {
+            job.call = call;
+        }
+        machine.on_finished(ending);
+        let has_acks_to_transmit = self.act(&mut machine);
+        has_acks_to_transmit || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
     }
 
-    /// Returns whether the worker must stop receiving until its finished messages have an outcome.
-    pub(super) fn must_wait(&self) -> bool {
-        let state = self.state.lock();
-        let is_slow = |since| self.shared.settings.clock.monotonic().saturating_sub(since) >= SLOW_THRESHOLD;
-        let is_blocked = state.waiting.len() >= MAX_MESSAGES_AHEAD && state.single_since.is_some_and(is_slow);
-        state.is_recovering || state.is_broken || is_blocked
-    }
-
-    /// Waits until the worker may receive another message.
+    /// Waits until the worker may receive another message, or has none left.
     pub(super) async fn wait_for_room(&self, prefetch: u32) {
-        self.pipeline.wait_for_room(prefetch).await;
-        while self.must_wait() && !self.pipeline.is_empty() {
-            self.pipeline.wait_for_progress().await;
+        let is_ready = |machine: &WorkerMachine| {
+            machine.is_empty() || machine.has_room(prefetch, self.clock.monotonic())
+        };
+        if is_ready(&self.window.lock()) {
+            return;
         }
+        // A slow broker would otherwise shrink the prefetch window that hides it.
+        self.session().stop_measuring();
+        self.window.wait_until(is_ready).await;
     }
 
-    async fn run(&self) {
+    /// Returns whether a message has been released for redelivery since the last call.
+    #[inline]
+    pub(super) fn take_released(&self) -> bool {
+        // Loading first spares almost every message a locked instruction.
+        self.has_released.load(Ordering::Relaxed) && self.has_released.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether a message has gone back to the broker without an outcome since the last call.
+    pub(super) fn take_requeued(&self) -> bool {
+        self.has_requeued.swap(false, Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn session(&self) -> &OwnedSession {
+        &self.window.session
+    }
+
+    /// Carries out the actions that are due. Returns whether acks wait for the provider's task.
+    fn act(&self, machine: &mut MutexGuard<'_, WorkerMachine>) -> bool {
+        let mut has_acks_to_transmit = false;
+        while let Some(action) = machine.next_action() {
+            match action {
+                Action::Acknowledge(len) => {
+                    let result = self.session().acknowledge(deliveries(machine, 0, len));
+                    machine.on_acknowledged(result.map(|is_flushed| has_acks_to_transmit |= is_flushed));
+                }
+                Action::Requeue(len) => {
+                    self.session().requeue(deliveries(machine, 0, len), &settlement::overtaken());
+                }
+                Action::ReportError(error) => {
+                    MutexGuard::unlocked(machine, || self.shared.report_error(&error));
+                }
+                Action::Report(job, report) => MutexGuard::unlocked(machine, || self.report(job, &report)),
+            }
+        }
+        self.window.publish(machine);
+        has_acks_to_transmit
+    }
+
+    #[inline]
+    fn report(&self, job: Job, report: &Report) {
+        match report {
+            Report::Requeued(_) => self.has_requeued.store(true, Ordering::Relaxed),
+            Report::Failed(failure) if failure.outcome == DeliveryOutcome::Redelivered => {
+                self.has_released.store(true, Ordering::Relaxed);
+                report::await_redelivery(self.shared, self.worker, &job.delivery);
+            }
+            Report::Handled(_) | Report::Failed(_) => {}
+        }
+        report::report(self.shared, job, report);
+    }
+
+    /// Polls `step`, and starts further ones until one has to wait or there is none.
+    fn advance<'s>(&'s self, step: &mut Option<BoxFuture<'s, ()>>, context: &mut Context<'_>) {
         loop {
-            // No waker is needed, because `run_with` polls this future after every call to `submit`.
-            let group = poll_fn(|_| self.next_group().map_or(Poll::Pending, Poll::Ready)).await;
-            let in_flight = InFlight { settler: self, group };
-            let inputs: Vec<&Input> = in_flight.group.iter().map(|finished| &finished.input).collect();
-            if self.has_atomic_commits {
-                let settled = self.settle_or_give_up(&inputs).await;
-                match settled {
-                    Ok(result) => self.conclude(in_flight.finish(), result).await,
-                    Err(error) => self.give_up(in_flight.finish(), &error).await,
+            if let Some(running) = step {
+                if running.as_mut().poll(context).is_pending() {
+                    return;
                 }
-            } else {
-                let each: Vec<_> = inputs.chunks(1).map(|input| self.pipeline.settle(input)).collect();
-                let results = join_all(each).await;
-                for (finished, result) in in_flight.finish().into_iter().zip(results) {
-                    self.conclude(vec![finished], result).await;
+                *step = None;
+                self.act(&mut self.window.lock());
+                self.window.notify();
+            }
+            let next = self.window.lock().next_step(self.clock.monotonic());
+            *step = Some(match next {
+                Some(Step::Send(run)) => Box::pin(self.send(run)),
+                Some(Step::Prepare) => Box::pin(self.prepare()),
+                Some(Step::Commit(run)) if run.transaction == Transaction::Session => {
+                    Box::pin(self.commit_session())
+                }
+                Some(Step::Commit(run)) => Box::pin(self.commit(run)),
+                Some(Step::Confirm) => Box::pin(self.confirm()),
+                Some(Step::Resolve { rejection, is_alone }) => Box::pin(self.resolve(rejection, is_alone)),
+                Some(Step::BackOff(delay, error)) => Box::pin(self.back_off(delay, error)),
+                Some(Step::Release(release)) => Box::pin(self.release(*release)),
+                Some(Step::Recover(cause)) => Box::pin(self.recover(cause)),
+                None => return,
+            });
+        }
+    }
+
+    async fn send(&self, run: Run) {
+        let session = self.session();
+        let mut sending = session.sending();
+        {
+            let mut machine = self.window.lock();
+            let shared = (run.transaction == Transaction::Shared).then(|| session.begin());
+            for (position, (job, outputs)) in machine.oldest(run.len).enumerate() {
+                if let Some(transaction) = &shared {
+                    sending.submit_in(transaction, 0, outputs, run.len == 1);
+                } else if run.transaction == Transaction::Each {
+                    sending.submit_in(job.transaction.insert(session.begin()), position, outputs, true);
+                } else {
+                    sending.submit(position, outputs);
                 }
             }
-            let mut state = self.state.lock();
-            if state.waiting.is_empty() {
-                state.is_recovering = false;
-                self.shared.pool().set_settling(self.worker, None);
+            if let (Some(transaction), Some((job, _))) = (shared, machine.oldest(1).next()) {
+                job.transaction = Some(transaction);
             }
         }
-    }
-
-    /// Returns the result of settling `inputs`, or the reason why the worker has stopped waiting for it.
-    async fn settle_or_give_up(&self, inputs: &[&Input]) -> Result<Result<(), Rejection>, Error> {
-        let settled = pin!(self.pipeline.settle(inputs));
-        let given_up = pin!(self.free_prefetch_if_blocked(inputs));
-        // Unlike `tokio::select!`, this submits the outputs even if the task has used up its budget.
-        match select(settled, given_up).await {
-            Either::Left((result, _)) => Ok(result),
-            Either::Right((error, _)) => Err(error),
+        if let Some(rejections) = self.await_broker(run, pin!(sending.rejections())).await {
+            self.window.lock().on_sent(rejections);
         }
     }
 
-    /// Keeps a paused or stopping worker from holding its prefetched messages for as long as a full destination blocks
-    /// `inputs`. Completes only if the worker must give up on `inputs` to free those messages.
-    async fn free_prefetch_if_blocked(&self, inputs: &[&Input]) -> Error {
-        if !self.shared.settings.can_release_prefetch() {
-            return pending().await;
-        }
-        if self.pipeline.can_close_consumer() {
-            // Flow control rejects a group instead of blocking it, and its retry needs the open consumer.
-            if let [input] = inputs {
-                // After a rejection, each message may wait only briefly, but there can be many of them.
-                let delay = if self.state.lock().is_recovering { Duration::ZERO } else { BLOCKED_THRESHOLD };
-                self.shared.wait_for_suspension(delay).await;
-                self.state.lock().is_recovering = true;
-                self.pipeline.close_consumer(input);
+    async fn prepare(&self) {
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let is_transacted = self.session().session().is_transacted();
+        let commit = async {
+            call.invocation.commit_participants().await?;
+            if !is_transacted {
+                self.run_success_actions(call.invocation.take_success_actions()).await;
             }
-        } else if let Some(timeout) = self.pipeline.send_timeout() {
-            self.shared.wait_for_suspension(timeout).await;
-            let reason = format!(
-                "the listener is paused or stopping, and the broker has not accepted its outputs within \
-                 `send_timeout` ({timeout:?})"
-            );
-            return Error::IllegalState { operation: "send", reason };
-        }
-        pending().await
+            Ok(())
+        };
+        call.error = self.run_user_code(scope, pin!(commit)).await.err();
+        let has_committed = call.error.is_none();
+        self.return_call(call).on_prepared(has_committed);
     }
 
-    fn next_group(&self) -> Option<Vec<Finished>> {
-        let mut state = self.state.lock();
-        let oldest = state.waiting.front()?;
-        self.shared.pool().set_settling(self.worker, Some(oldest.activity.clone()));
-        let inputs = state.waiting.iter().map(|finished| &finished.input);
-        let size = if state.is_recovering { 1 } else { Input::group_size(inputs) };
-        state.single_since = if size == 1 { Some(self.shared.settings.clock.monotonic()) } else { None };
-        Some(state.waiting.drain(..size).collect())
-    }
-
-    async fn conclude(&self, mut group: Vec<Finished>, result: Result<(), Rejection>) {
-        let Err(rejection) = result else {
-            self.state.lock().retry_delay = Duration::ZERO;
-            for mut finished in group {
-                finished.observe_reply(None);
-                self.report(&finished, &Settlement::success(DeliveryOutcome::Settled));
+    async fn commit(&self, run: Run) {
+        let session = self.session();
+        let acks_each = match run.transaction {
+            _ if !session.session().is_transacted() => 0,
+            Transaction::Each => 1,
+            _ => run.len,
+        };
+        let commits: Vec<_> = {
+            let mut machine = self.window.lock();
+            let open =
+                |(position, (job, _)): (usize, (&mut Job, _))| Some((position, job.transaction.take()?));
+            let transactions: Vec<_> = machine.oldest(run.len).enumerate().filter_map(open).collect();
+            let commit = |(position, transaction)| {
+                session.commit(position, transaction, deliveries(&machine, position, acks_each))
+            };
+            transactions.into_iter().map(commit).collect()
+        };
+        let rejections = async {
+            let mut rejections = Vec::new();
+            for commit in commits {
+                rejections.extend(commit.rejection().await);
             }
+            rejections
+        };
+        if let Some(rejections) = self.await_broker(run, pin!(rejections)).await {
+            self.window.lock().on_committed(rejections);
+        }
+    }
+
+    async fn commit_session(&self) {
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let mut rejections = Vec::new();
+        match self.session().session().commit().await {
+            Ok(()) if call.invocation.has_success_actions() => {
+                let actions = self.run_success_actions(call.invocation.take_success_actions());
+                self.run_user_code(scope, pin!(actions)).await;
+            }
+            Ok(()) => {}
+            Err(error) => {
+                rejections.push(Rejection { position: 0, what: Rejected::Commit, error, is_held: false });
+            }
+        }
+        self.return_call(call).on_committed(rejections);
+    }
+
+    async fn confirm(&self) {
+        let deliveries: Vec<_> = deliveries(&self.window.lock(), 0, 1).cloned().collect();
+        // The handler may already have acknowledged a message.
+        let unsettled: Vec<_> = deliveries.iter().filter(|delivery| !delivery.is_settled()).collect();
+        let result = try_join_all(unsettled.into_iter().map(Delivery::acknowledge_pipelined)).await;
+        self.window.lock().on_acknowledged(result.map(drop));
+    }
+
+    async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
+        let Some((delivery, is_batch)) =
+            self.with_oldest(|job| (job.delivery.clone(), !job.batch.is_empty()))
+        else {
             return;
         };
-        self.state.lock().is_recovering = true;
-        if group.len() == 1 {
-            Box::pin(self.fail(group.remove(0), rejection)).await;
-        } else if rejection.can_retry {
-            tracing::debug!(listener = self.shared.listener.id, error = %rejection.error, "settling messages one at a time");
-            self.put_back(group);
-        } else {
-            // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
-            self.give_up(group, &rejection.error).await;
-        }
-    }
-
-    /// Returns `group` and all later messages to the broker, and makes the worker replace its session.
-    async fn give_up(&self, mut group: Vec<Finished>, error: &Error) {
-        group.extend(self.take_waiting());
-        self.requeue(&group);
-        self.break_session(&group, error).await;
-    }
-
-    /// Returns whether the later messages must follow `finished` if it is redelivered.
-    fn keeps_order(&self, finished: &Finished) -> bool {
-        let is_grouped = finished.input.delivery().message().group_id().is_some();
-        self.has_atomic_commits
-            && (is_grouped || self.shared.settings.options.redelivery.non_blocking != Some(true))
-    }
-
-    /// Retries or releases a message that the broker has rejected on its own.
-    async fn fail(&self, finished: Finished, Rejection { step, error, can_retry }: Rejection) {
-        let failure = match step {
-            Step::Reply => Some(self.resolve(&finished, ReplyError(error.clone()).into()).await),
-            Step::Commit if !error.is_full() => None,
-            // A remote broker reports a transacted send that does not fit only at the commit.
-            Step::Send | Step::Commit => Some(self.resolve(&finished, error.clone().into()).await),
+        let Some((mut call, scope)) = self.borrow_call() else { return };
+        let error = match rejection.map(|rejection| (rejection.what, rejection.error)) {
+            Some((Rejected::Reply, error)) => ReplyError(error).into(),
+            Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
+            None => call.error.take().expect("a failed call has its error"),
         };
-        let wants_retry =
-            matches!(failure, Some(Failure { disposition: Disposition::Redeliver { delay: None }, .. }));
-        if error.is_full() && can_retry && wants_retry && self.has_work_to_keep(&finished) {
-            self.put_back(vec![finished]);
-            self.back_off(&error).await;
-        } else {
-            self.release(finished, failure, error).await;
-        }
-    }
-
-    /// Returns whether a redelivery would needlessly repeat the handlers of later messages.
-    fn has_work_to_keep(&self, finished: &Finished) -> bool {
-        self.keeps_order(finished)
-            && self.shared.state() == ContainerState::Running
-            && !self.state.lock().waiting.is_empty()
-    }
-
-    async fn back_off(&self, error: &Error) {
-        let delay = {
-            let delay = &mut self.state.lock().retry_delay;
-            *delay = (*delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-            *delay
+        let (failure, refusal) = {
+            let handler = self.chain.error_handler.as_deref();
+            let resolve = pin!(failure::resolve(error, &mut call.invocation, is_batch, handler));
+            let resolve = self.run_user_code(scope, resolve);
+            if is_alone { resolve.await } else { self.session().handle_rejection(resolve).await }
         };
+        call.refusal = refusal;
+        let is_suspended = self.shared.state() != ContainerState::Running;
+        let resolution = Resolution { failure, is_settled: delivery.is_settled(), is_suspended };
+        self.return_call(call).on_resolved(resolution);
+    }
+
+    async fn back_off(&self, delay: Duration, error: Box<Error>) {
         let (listener, error) = (self.shared.listener.id, error.to_string());
         tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = self.shared.wait_for_suspension(Duration::ZERO) => {}
         }
+        self.window.lock().on_backed_off();
     }
 
-    /// Releases a rejected message. `failure` is the error handler's decision, or `None` if the commit itself failed.
-    async fn release(&self, mut finished: Finished, failure: Option<Failure>, error: Error) {
-        finished.observe_reply(Some(&error));
-        let (release, settlement) = match &failure {
-            Some(failure) => {
-                settlement::note_local_delay(&self.shared, self.worker, finished.input.delivery(), failure);
-                let (release, outcome) = settlement::release_for(&self.shared, failure);
-                let (text, panicked) = (failure.text.clone(), failure.panicked);
-                (release, Settlement { failure: Some(text), panicked, ..Settlement::success(outcome) })
-            }
-            None => {
-                let cause = Cause::failure(format!("the commit failed: {error}"));
-                (Release::Redeliver { delay: None, cause }, Settlement::rejected(&error))
-            }
+    async fn release(&self, Release { kind, rolls_back, is_final }: Release) {
+        let parts = |job: &mut Job| {
+            let refusal = job.call.as_mut().map(|call| take(&mut call.refusal)).unwrap_or_default();
+            (job.delivery.clone(), job.span.clone(), refusal)
         };
-        let is_broken = settlement.session_state == SessionState::Broken;
-        let holds_back = self.keeps_order(&finished) && matches!(release, Release::Redeliver { .. });
-        let was_last_attempt = finished.input.delivery().is_last_attempt();
-        // Nothing may suspend between the two releases, or the worker could receive a message in between.
-        let released = self.pipeline.release(&finished.input, release);
-        let mut later = Vec::new();
-        if holds_back || is_broken {
-            later.extend(self.take_waiting());
-            self.requeue(&later);
+        let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
+        report::note_local_delay(self.shared, self.worker, &delivery, &kind);
+        let result = self.session().release(&delivery, kind, rolls_back).await;
+        match &result {
+            Ok(()) if is_final => {
+                let Shared { settings, listener, .. } = &**self.shared;
+                refusal.tell_caller(settings, listener.replies, &delivery).instrument(span).await;
+            }
+            Ok(()) => {}
+            Err(error) => span.in_scope(|| {
+                tracing::warn!(%error, "cannot report the failure to the broker; the message will be redelivered");
+            }),
         }
-        let release_error = match released {
-            Some(receipt) => receipt.await.err(),
-            None => None,
-        };
-        if !is_broken && release_error.is_none() {
-            match &failure {
-                Some(failure) => {
-                    let Shared { settings, listener, .. } = &*self.shared;
-                    failure
-                        .fail_caller(settings, listener.replies, finished.input.delivery(), was_last_attempt)
-                        .await;
+        self.window.lock().on_released(result);
+    }
+
+    async fn recover(&self, cause: Cause) {
+        let result = self.session().recover(cause).await;
+        self.window.lock().on_released(result);
+    }
+
+    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up on it.
+    async fn await_broker(
+        &self,
+        run: Run,
+        answer: Pin<&mut impl Future<Output = Vec<Rejection>>>,
+    ) -> Option<Vec<Rejection>> {
+        let given_up = pin!(async {
+            if let Some(patience) = run.patience {
+                self.shared.wait_for_suspension(patience).await;
+                let mut machine = self.window.lock();
+                match (machine.on_blocked(), deliveries(&machine, 0, 1).next()) {
+                    (Some(Remedy::GiveUp(_)), _) => return,
+                    (Some(Remedy::CloseConsumer), Some(delivery)) => self.session().close_consumer(delivery),
+                    _ => {}
                 }
-                None => self.shared.report_error(&error),
             }
-            return self.report(&finished, &settlement);
+            pending::<()>().await;
+        });
+        // Unlike `tokio::select!`, this looks at the answer even if the task has used up its budget.
+        let Either::Left((rejections, _)) = select(answer, given_up).await else { return None };
+        for Rejection { position, error, .. } in &rejections {
+            if let Some((job, _)) = self.window.lock().oldest(run.len).nth(*position) {
+                // Dropping the transaction rolls it back.
+                job.transaction = None;
+                if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
+                    reply.rejection = Some(error.clone());
+                }
+            }
         }
-        let error = release_error.map_or(error, Error::from);
-        let unsettled = Settlement { outcome: DeliveryOutcome::Unsettled, ..settlement };
-        self.report(&finished, &unsettled);
-        let rest = self.take_waiting();
-        self.requeue(&rest);
-        later.extend(rest);
-        self.break_session(&later, &error).await;
+        Some(rejections)
     }
 
-    /// Lets the error handler decide what happens to a message whose output was rejected.
-    async fn resolve(&self, finished: &Finished, error: ListenerError) -> Failure {
-        let resolve =
-            pin!(Failure::resolve(error, &finished.invocation, self.chain.error_handler.as_deref()));
-        let inputs = self.shared.settings.send_chain.inputs(finished.invocation.deliveries());
-        let resolve = pin!(inputs.scope(resolve));
-        let resolve = self.shared.id.scope(self.pipeline.handle_rejection(resolve));
-        resolve.instrument(finished.span.clone()).await
-    }
-
-    /// Reports `unsettled` as unsettled, and makes the worker replace its session.
-    async fn break_session(&self, unsettled: &[Finished], error: &Error) {
-        self.state.lock().is_broken = true;
-        self.shared.report_error(error);
-        let settlement = Settlement { outcome: DeliveryOutcome::Unsettled, ..Settlement::rejected(error) };
-        // One report for all messages logs only one warning.
-        if let Some(Finished { activity, span, .. }) = unsettled.first() {
-            let deliveries: Vec<_> = unsettled.iter().map(|it| it.input.delivery().clone()).collect();
-            settlement::report(
-                &self.shared,
-                self.worker,
-                activity.started_at,
-                span,
-                &deliveries,
-                &settlement,
-            );
-        }
-        // An idle worker checks the flag when its task is next polled.
-        tokio::task::yield_now().await;
-    }
-
-    fn put_back(&self, group: Vec<Finished>) {
-        let waiting = &mut self.state.lock().waiting;
-        for finished in group.into_iter().rev() {
-            waiting.push_front(finished);
+    async fn run_success_actions(&self, actions: Vec<BoxFuture<'static, ()>>) {
+        for action in actions {
+            if let Err(panic) = catch_panic(|| action).await {
+                tracing::error!(listener = self.shared.listener.id, panic, "`on_success` action panicked");
+            }
         }
     }
 
-    fn take_waiting(&self) -> Vec<Finished> {
-        self.state.lock().waiting.drain(..).collect()
+    /// Runs `code` with the session, the inputs and the span that the message's handler had.
+    async fn run_user_code<F: Future>(&self, scope: Scope, code: Pin<&mut F>) -> F::Output {
+        let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
+        inputs.scope(self.session().session().run_handler(code)).instrument(scope.span).await
     }
 
-    /// Returns messages to the broker without an outcome. Their handlers will run again.
-    fn requeue(&self, messages: &[Finished]) {
-        self.pipeline.requeue(&messages.iter().map(|finished| &finished.input).collect::<Vec<_>>());
-        for finished in messages {
-            finished.activity.finished.store(true, Ordering::Release);
+    /// Returns `None` if the worker has been abandoned, which ends its step.
+    fn with_oldest<T>(&self, read: impl FnOnce(&mut Job) -> T) -> Option<T> {
+        self.window.lock().oldest(1).next().map(|(job, _)| read(job))
+    }
+
+    /// Takes the call of the oldest message, so that user code can use it without the machine's lock.
+    fn borrow_call(&self) -> Option<(Box<Call>, Scope)> {
+        self.with_oldest(|job| {
+            let call = job.call.take().expect("a message that needs more than an ack has its call");
+            let scope = Scope { deliveries: call.invocation.deliveries().to_vec(), span: job.span.clone() };
+            (call, scope)
+        })
+    }
+
+    /// Reverses [`Self::borrow_call`], and locks the machine for the step's result.
+    fn return_call(&self, call: Box<Call>) -> MutexGuard<'_, WorkerMachine> {
+        let mut machine = self.window.lock();
+        if let Some((job, _)) = machine.oldest(1).next() {
+            job.call = Some(call);
         }
-    }
-
-    fn report(&self, finished: &Finished, settlement: &Settlement) {
-        let Finished { activity, span, input, .. } = finished;
-        let deliveries = std::slice::from_ref(input.delivery());
-        activity.finished.store(true, Ordering::Release);
-        settlement::report(&self.shared, self.worker, activity.started_at, span, deliveries, settlement);
+        machine
     }
 }
 
-impl Drop for Settler {
-    /// Requeues the waiting messages of an aborted worker. Closing the session would cost each of them an attempt.
+impl Drop for Settler<'_> {
     fn drop(&mut self) {
-        let waiting = self.take_waiting();
-        let inputs: Vec<&Input> = waiting.iter().map(|finished| &finished.input).collect();
-        // A message that is part of a submitted commit counts as settled, and that commit decides its outcome.
-        for unsettled in inputs.split(|input| input.delivery().is_settled()) {
-            if !unsettled.is_empty() {
-                self.pipeline.requeue(unsettled);
-            }
-        }
+        // The window is empty unless the worker has been aborted or has panicked.
+        self.window.abandon();
+        self.shared.pool().set_window(self.worker, None);
     }
 }
 
-impl Finished {
-    fn observe_reply(&mut self, error: Option<&Error>) {
-        if let (Some(observation), Some(id)) = (self.reply.take(), self.input.reply_id()) {
-            let result = match error {
-                Some(error) => Err(error.clone()),
-                None => Ok(id.clone()),
-            };
-            observation.finish(&result);
-        }
+/// The context of a handler call, for the user code that runs after it.
+struct Scope {
+    deliveries: Vec<Delivery>,
+    span: Span,
+}
+
+/// Returns the deliveries of `len` messages of the window, from `position` on.
+#[inline]
+fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iterator<Item = &Delivery> {
+    machine.unsettled().skip(position).take(len).flat_map(|unsettled| unsettled.message.deliveries())
+}
+
+fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
+    let Shared { listener, settings, .. } = shared;
+    let provider = settings.factory.provider().ok();
+    let remedy = if !settings.can_release_prefetch() {
+        None
+    } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
+        Some(Remedy::CloseConsumer)
+    } else {
+        session.send_timeout().map(Remedy::GiveUp)
+    };
+    Setup {
+        listener: listener.id,
+        mode: settings.acknowledge,
+        is_batch: listener.batch,
+        prefetch: settings.prefetch,
+        waits_for_acks: session.waits_for_acks(),
+        is_non_blocking: settings.options.redelivery.non_blocking == Some(true),
+        has_atomic_commits: provider.as_ref().is_some_and(|it| it.has_atomic_transactions()),
+        can_pipeline_outputs: provider.as_ref().is_some_and(|it| it.can_pipeline_outputs()),
+        remedy,
     }
 }

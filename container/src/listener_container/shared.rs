@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use corriere_core::Error;
+use corriere_core::client::OwnedSession;
 use corriere_core::panic::catch_panic_sync;
-use corriere_core::{Error, Session};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -39,7 +40,7 @@ pub(super) struct Shared {
     pub(super) shutdown: Mutex<Shutdown>,
     /// The sessions of stopped `manual` workers. The application can acknowledge their messages until the connection
     /// closes.
-    pub(super) manual_sessions: Mutex<Vec<Session>>,
+    pub(super) manual_sessions: Mutex<Vec<OwnedSession>>,
     /// Whether the container has been stopped permanently and cannot be restarted.
     pub(super) is_closed: AtomicBool,
     /// Number of connection failures since a worker last subscribed.

@@ -14,11 +14,16 @@ use super::{ContainerSettings, DeliveryOutcome};
 /// Creates the span for one handler invocation. For a single message, the span's parent is the message's
 /// trace context. For a batch, the span links to each message's trace context instead, because a span can
 /// have only one parent.
+#[inline]
 pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
     // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }
+    create(listener, settings, deliveries)
+}
+
+fn create(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
     let single = match deliveries {
         [only] => Some(only),
         _ => None,
@@ -56,6 +61,7 @@ pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[
 }
 
 /// Records the result of a listener invocation on its tracing span. `failure` is the error text, if any.
+#[inline]
 pub(super) fn record(span: &Span, outcome: DeliveryOutcome, failure: Option<&str>, panicked: bool) {
     if span.is_disabled() {
         return;

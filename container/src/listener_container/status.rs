@@ -46,7 +46,8 @@ pub struct ContainerStatus {
     /// listener.
     pub suspended: Option<String>,
     /// A description of the message whose retries have held up later messages for longer than `stall_threshold`,
-    /// with the settings that would let them pass.
+    /// with the settings that would let them pass. Also set while so many messages wait for retries in this process that
+    /// the provider takes no others.
     pub held_up: Option<String>,
 }
 

@@ -17,8 +17,8 @@ pub(super) async fn watch(shared: Arc<Shared>) {
     while tokio::time::timeout(delay, shared.wait_for_stop()).await.is_err() {
         let now = Instant::now();
         delay = threshold;
-        let invocations = shared.pool().invocations();
-        for (_, invocation) in invocations {
+        let windows = shared.pool().windows();
+        for invocation in windows.into_iter().flat_map(|(_, window)| window.activities()) {
             let is_stalled_at = |time: Instant| time.duration_since(invocation.started_at) >= threshold;
             if !is_stalled_at(now) {
                 delay = delay.min(threshold.saturating_sub(now.duration_since(invocation.started_at)));
@@ -31,7 +31,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
                 );
             }
         }
-        let retries = shared.pool().blocking_retries();
+        let retries = shared.pool().blocking_retries(shared.settings.clock.now());
         for retry in retries {
             let waited = now.duration_since(retry.since);
             if waited < threshold {

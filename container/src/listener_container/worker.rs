@@ -3,22 +3,24 @@
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session};
+use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session, with_session};
+use futures_util::future::{Either, select};
 use tokio::sync::watch;
 
 use super::batcher::Batcher;
 use super::chain::Chain;
+use super::dispatch::Admitted;
 use super::pool::{Pool, Summary};
-use super::settlement::SessionState;
 use super::settler::Settler;
 use super::shared::Shared;
-use super::{ContainerState, dispatch, drain};
-use crate::listener::AckMode;
+use super::window::{Window, WorkerMachine};
+use super::{ContainerState, dispatch, drain, report};
+use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
@@ -56,7 +58,7 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
         };
         match worker.use_session(&session, &mut batcher).await {
             Next::NewSession => {}
-            Next::Exit => return drain::leave_session(&worker.shared, session),
+            Next::Exit => return,
         }
     }
 }
@@ -81,7 +83,9 @@ enum State {
     Paused(Option<Pause>),
     Subscribing,
     Receiving,
-    Handling(Delivery),
+    /// Adds further messages to the batch that begins with this one.
+    Gathering(Delivery),
+    Handling(Admitted),
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
@@ -94,13 +98,13 @@ struct ReceiveLoop<'a> {
     worker: &'a Worker,
     session: &'a Session,
     chain: &'a Chain,
-    settler: Option<&'a Settler>,
+    settler: &'a Settler<'a>,
+    window: &'a Window,
+    shutdown: Shutdown,
     batcher: &'a mut Option<Batcher>,
-    /// The consumer. Only the settler may close it while the settler has messages, so use `close_consumer`.
+    /// The consumer. Only the settler may close it while there are earlier messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
-    /// Whether the latest message has an outcome. It is kept here to save an allocation per message.
-    finished: Arc<AtomicBool>,
     /// Changes when the container's state or concurrency does. Only `review` marks a change as seen.
     container_state: watch::Receiver<ContainerState>,
     /// Whether the container was paused at the last review.
@@ -116,15 +120,8 @@ async fn unseen_change(state: &mut watch::Receiver<ContainerState>) {
     state.mark_changed();
 }
 
-/// Waits until the messages of finished handlers have an outcome.
-async fn flush(settler: Option<&Settler>) {
-    if let Some(settler) = settler {
-        settler.pipeline.drain().await;
-    }
-}
-
-async fn close_consumer(consumer: &mut Option<ActiveConsumer>, settler: Option<&Settler>) {
-    flush(settler).await;
+async fn close_consumer(consumer: &mut Option<ActiveConsumer>, window: &Window) {
+    window.flush().await;
     *consumer = None;
 }
 
@@ -135,19 +132,28 @@ impl ReceiveLoop<'_> {
         loop {
             state = match state {
                 State::Reviewing => self.review().await,
-                State::Deciding => self.decide().await,
+                State::Deciding => {
+                    // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
+                    tokio::task::coop::consume_budget().await;
+                    if self.window.has_earlier() {
+                        let prefetch = self.consumer.as_ref().map_or(0, |open| open.consumer.prefetch());
+                        self.settler.wait_for_room(prefetch).await;
+                    }
+                    self.decide()
+                }
                 State::Paused(pause) => self.pause(pause).await,
                 State::Subscribing => self.subscribe().await,
                 State::Receiving => self.receive().await,
-                State::Handling(delivery) => self.handle(delivery).await,
+                State::Gathering(first) => self.gather(first).await,
+                State::Handling(admitted) => self.handle(admitted).await,
                 State::Idle => self.retire_if_idle(),
                 State::Failed(error) => {
                     // The worker must not count as subscribed while it waits to reconnect.
-                    close_consumer(&mut self.consumer, self.settler).await;
+                    close_consumer(&mut self.consumer, self.window).await;
                     return self.worker.back_off(self.session, &error).await;
                 }
                 State::Leaving(next) => {
-                    close_consumer(&mut self.consumer, self.settler).await;
+                    close_consumer(&mut self.consumer, self.window).await;
                     return next;
                 }
             };
@@ -159,7 +165,7 @@ impl ReceiveLoop<'_> {
         let current = *self.container_state.borrow_and_update();
         if shared.pool().has_surplus() {
             // A stopping container waits only for the workers in its pool.
-            flush(self.settler).await;
+            self.window.flush().await;
             if shared.pool().retire_surplus(*id) {
                 return State::Leaving(Next::Exit);
             }
@@ -174,15 +180,11 @@ impl ReceiveLoop<'_> {
         State::Deciding
     }
 
-    async fn decide(&mut self) -> State {
+    #[inline]
+    fn decide(&self) -> State {
         let shared = &self.worker.shared;
-        // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
-        tokio::task::coop::consume_budget().await;
-        if let Some(settler) = self.settler {
-            settler.wait_for_room(self.consumer.as_ref().map_or(0, |open| open.consumer.prefetch())).await;
-            if settler.is_broken() {
-                return State::Leaving(Next::NewSession);
-            }
+        if self.window.is_broken() {
+            return State::Leaving(Next::NewSession);
         }
         if self.container_state.has_changed().unwrap_or(true) {
             return State::Reviewing;
@@ -197,20 +199,27 @@ impl ReceiveLoop<'_> {
             {
                 State::Subscribing
             }
+            // With an empty buffer, `receive` does everything that this attempt would do.
+            Some(open) if !is_paused && open.consumer.has_buffered() => {
+                match open.consumer.try_receive_unacked() {
+                    Some(delivery) => self.take(delivery),
+                    None => State::Receiving,
+                }
+            }
             Some(_) if !is_paused => State::Receiving,
             _ => State::Paused(pause),
         }
     }
 
     async fn pause(&mut self, pause: Option<Pause>) -> State {
-        let (settings, settler) = (&self.worker.shared.settings, self.settler);
-        flush(settler).await;
+        let settings = &self.worker.shared.settings;
+        self.window.flush().await;
         // Release prefetched queue messages to other consumers, unless the listener is only throttled. A topic
         // subscription must stay open.
         let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
         let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
         if (!is_throttled || is_closed) && settings.can_release_prefetch() {
-            close_consumer(&mut self.consumer, settler).await;
+            close_consumer(&mut self.consumer, self.window).await;
         }
         // Flush batched acks, so that they are not delayed for the whole pause.
         if matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
@@ -234,7 +243,7 @@ impl ReceiveLoop<'_> {
 
     /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
     async fn subscribe(&mut self) -> State {
-        close_consumer(&mut self.consumer, self.settler).await;
+        close_consumer(&mut self.consumer, self.window).await;
         match self.worker.open_consumer(self.session).await {
             Ok(opened) => self.consumer = Some(opened),
             Err(error) => return State::Failed(error),
@@ -246,25 +255,17 @@ impl ReceiveLoop<'_> {
 
     async fn receive(&mut self) -> State {
         let Some(open) = &self.consumer else { return State::Subscribing };
-        // With an empty buffer, the receive below does everything that this attempt would do.
-        if open.consumer.has_buffered()
-            && let Some(delivery) = open.consumer.try_receive_unacked()
-        {
-            return State::Handling(delivery);
-        }
-        // Another worker can cause a pause during this wait, and the settler can meet a rejection. The check
-        // needs no waker, because it only has to run before an arriving message is taken.
-        let (chain, settler, clock) = (self.chain, self.settler, &self.worker.shared.settings.clock);
-        let interrupted = poll_fn(|_| {
-            let is_interrupted = chain.pause(clock).is_some() || settler.is_some_and(Settler::must_wait);
-            if is_interrupted { Poll::Ready(()) } else { Poll::Pending }
-        });
+        // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
+        // before an arriving message is taken.
+        let (chain, window, clock) = (self.chain, self.window, &self.worker.shared.settings.clock);
+        let paused = poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
         tokio::select! {
             biased;
             () = unseen_change(&mut self.container_state) => State::Deciding,
-            () = interrupted => State::Deciding,
+            () = paused => State::Deciding,
+            () = window.wait_until(WorkerMachine::is_held_up), if window.has_earlier() => State::Deciding,
             received = open.consumer.receive_unacked() => match received {
-                Ok(Some(delivery)) => State::Handling(delivery),
+                Ok(Some(delivery)) => self.take(delivery),
                 // Application code closed the session or consumer.
                 Ok(None) | Err(Error::IllegalState { .. }) => State::Leaving(Next::NewSession),
                 Err(error) => State::Failed(error),
@@ -275,9 +276,8 @@ impl ReceiveLoop<'_> {
 
     fn retire_if_idle(&self) -> State {
         let Worker { shared, id } = self.worker;
-        let is_settling = self.settler.is_some_and(|settler| !settler.pipeline.is_empty());
         let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
-        if !is_settling
+        if !self.window.has_earlier()
             && self.worker.may_rebalance()
             && shared.update(|pool| pool.retire_idle(*id, keep_last_idle))
         {
@@ -286,75 +286,81 @@ impl ReceiveLoop<'_> {
         State::Deciding
     }
 
-    async fn handle(&mut self, delivery: Delivery) -> State {
-        if let Some(settler) = self.settler {
-            settler.pipeline.begin(delivery.headers().redelivered());
-        }
+    /// Admits a message as soon as it has been received, so that it follows an earlier one that must be redelivered.
+    #[inline]
+    fn take(&self, delivery: Delivery) -> State {
         let delivery = delivery.with_pipelined_ack();
         self.worker.shared.connector.on_received();
-        let mut batch;
-        let deliveries = if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
-            batch = vec![delivery];
+        if self.batcher.is_some() {
+            // A batch is always alone in the window.
+            return State::Gathering(delivery);
+        }
+        State::Handling(dispatch::admit(&self.worker.shared, self.settler, delivery, Vec::new()))
+    }
+
+    async fn gather(&mut self, first: Delivery) -> State {
+        let mut batch = vec![first.clone()];
+        if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
             tokio::select! {
                 () = batcher.fill(&mut batch, &open.consumer) => {}
                 () = unseen_change(&mut self.container_state) => {}
             }
-            batch.as_slice()
-        } else {
-            std::slice::from_ref(&delivery)
-        };
-        let session_state = self.dispatch(deliveries).await;
-        if let Some(batcher) = self.batcher {
-            batcher.record(deliveries.len(), session_state != SessionState::Usable);
         }
-        if session_state == SessionState::Broken {
-            return State::Leaving(Next::NewSession);
-        }
-        if self.settler.is_some_and(|settler| settler.pipeline.should_yield()) {
-            tokio::task::yield_now().await;
-        }
-        State::Deciding
+        let batch = if batch.len() > 1 { batch } else { Vec::new() };
+        State::Handling(dispatch::admit(&self.worker.shared, self.settler, first, batch))
     }
 
-    async fn dispatch(&mut self, deliveries: &[Delivery]) -> SessionState {
-        let Some(delivery) = deliveries.first() else { return SessionState::Usable };
-        let (worker, settler, consumer) = (self.worker, self.settler, &mut self.consumer);
-        let shared = &worker.shared;
-        let busy = dispatch::begin(shared, worker.id, delivery, &mut self.finished);
-        let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
-        if self.backlog.is_sustained(has_buffered, busy.started_at)
-            || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
+    async fn handle(&mut self, admitted: Admitted) -> State {
+        let Worker { shared, id } = self.worker;
+        let (count, thread) = (admitted.count(), admitted.thread.clone());
+        let follows_release = self.settler.take_released();
+        if follows_release {
+            shared.pool().on_received(*id);
+        }
+        let has_buffered = self.consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
+        if self.backlog.is_sustained(has_buffered, admitted.started_at)
+            || self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
         {
             shared.grow();
         }
         // If a retry failed again after its consumer had closed, it would get no delay.
         let keeps_consumer =
-            delivery.delivery_count() > 1 && super::settlement::delay_ends_with_consumer(shared, delivery);
-        if delivery.message().group_id().is_some()
+            admitted.is_redelivered && report::delay_ends_with_consumer(shared, &admitted.delivery);
+        if admitted.is_grouped
             && !keeps_consumer
-            && worker.may_rebalance()
+            && self.worker.may_rebalance()
             && self.backlog.has_new_workers(shared.pool().summary())
         {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
-            close_consumer(consumer, settler).await;
+            close_consumer(&mut self.consumer, self.window).await;
         }
-        let mut handled = pin!(dispatch::handle(shared, self.chain, self.session, settler, deliveries, busy));
-        // Prefetched messages are stuck behind a slow handler. Closing the consumer releases them to other
-        // workers, and the session can still settle the current message.
-        if let Some(open) = consumer {
-            // Most handlers finish at once, so the large future is created only when this one is polled.
-            let should_release = async {
-                Box::pin(worker.wait_to_release_prefetch(&open.consumer, keeps_consumer)).await;
-                flush(settler).await;
-            };
-            tokio::select! {
-                biased;
-                session_state = &mut handled => return session_state,
-                () = should_release => {}
+        let should_yield = {
+            let handled = pin!(dispatch::handle(shared, self.chain, self.settler, &self.shutdown, admitted));
+            let released =
+                pin!(self.worker.release_prefetch_if_due(&mut self.consumer, self.window, keeps_consumer));
+            match select(handled, released).await {
+                Either::Left((should_yield, _)) => should_yield,
+                Either::Right(((), handled)) => handled.await,
             }
-            *consumer = None;
+        };
+        if follows_release {
+            shared.pool().on_handled(*id);
         }
-        handled.await
+        // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
+        // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
+        let is_in_use = self.session.is_transacted() && thread.is_some_and(|thread| thread.is_running());
+        let is_unusable = is_in_use || self.window.is_broken();
+        if let Some(batcher) = self.batcher {
+            batcher.record(count, self.settler.take_requeued() || is_unusable);
+        }
+        if is_unusable {
+            return State::Leaving(Next::NewSession);
+        }
+        // A pause or a stop returns the prefetched messages first.
+        if should_yield && !self.container_state.has_changed().unwrap_or(true) {
+            tokio::task::yield_now().await;
+        }
+        State::Deciding
     }
 }
 
@@ -384,20 +390,39 @@ impl Worker {
             worker: self,
             session,
             chain: &chain,
-            settler: settler.as_ref(),
+            settler: &settler,
+            window: &settler.window,
+            shutdown: self.shared.shutdown.lock().clone(),
             batcher,
             consumer: None,
             backlog: Backlog::default(),
-            finished: Arc::default(),
             container_state: self.shared.state.subscribe(),
             is_container_paused: false,
             is_pool_elastic: false,
         };
         let receiving = pin!(receive_loop.run());
-        let receiving = pin!(self.shared.id.scope(session.pipeline_acks(receiving)));
-        match &settler {
-            Some(settler) => settler.run_with(receiving).await,
-            None => receiving.await,
+        // One scope for all handler calls saves entering it for each message.
+        let receiving = pin!(with_session(session.clone(), receiving));
+        let settling = pin!(settler.run_with(receiving));
+        let next = self.shared.id.scope(session.pipeline_acks(settling)).await;
+        if matches!(next, Next::Exit) {
+            drain::leave_session(&self.shared, &settler.window.session);
+        }
+        next
+    }
+
+    /// Closes the consumer if its prefetched messages are stuck behind a slow handler. That releases them to other
+    /// workers, and the session can still settle the current message.
+    async fn release_prefetch_if_due(
+        &self,
+        consumer: &mut Option<ActiveConsumer>,
+        window: &Window,
+        keeps_consumer: bool,
+    ) {
+        if let Some(open) = consumer {
+            // Most handlers finish at once, so the large future is created only when this one is polled.
+            Box::pin(self.wait_to_release_prefetch(&open.consumer, keeps_consumer)).await;
+            close_consumer(consumer, window).await;
         }
     }
 
@@ -520,12 +545,13 @@ impl Worker {
     ///
     /// Always returns `false` for exclusive consumers and for topic consumers without a shared durable
     /// subscription, because reopening them would change which messages they receive.
+    #[inline]
     fn has_surplus(&self, consumer: &Consumer) -> bool {
         let destination = &self.shared.settings.destination;
-        self.prefetch().is_none()
+        consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
+            && self.prefetch().is_none()
             && self.shared.settings.can_release_prefetch()
             && !destination.consumer_exclusive()
-            && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
     }
 
     /// Returns `true` if the pool has an available worker. Otherwise tries to start a new worker, and returns

@@ -4,7 +4,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::Session;
 use corriere_core::client::BlockedTime;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,7 +22,8 @@ pub(crate) struct Timeout(pub(crate) Duration);
 #[async_trait]
 impl Middleware for Timeout {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let blocked = BlockedTime::default();
+        let (blocked, session) = (BlockedTime::default(), invocation.session().clone());
+        let waited_before = session.time_waited();
         let mut handler = pin!(blocked.measure(next.run(invocation)));
         let start = Instant::now();
         let Some(mut deadline) = start.checked_add(self.0) else { return handler.await };
@@ -32,8 +32,8 @@ impl Middleware for Timeout {
                 return outcome;
             }
             // A message must not fail because its own send, or the output of an earlier message, is blocked.
-            let used = Session::current().map_or(start.elapsed(), |session| session.handler_time(start));
-            let used = used.saturating_sub(blocked.total());
+            let waited = blocked.total() + session.time_waited().saturating_sub(waited_before);
+            let used = start.elapsed().saturating_sub(waited);
             if used >= self.0 {
                 return Outcome::Failed(HandlerTimeout(self.0).into());
             }

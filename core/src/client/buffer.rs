@@ -55,8 +55,9 @@ impl Sink {
     }
 
     /// Returns the error that caused the connection to fail, if any.
-    pub(super) fn failure(&self) -> Option<ProviderError> {
-        self.failure.get().cloned()
+    #[inline]
+    pub(super) fn failure(&self) -> Option<&ProviderError> {
+        self.failure.get()
     }
 
     pub(super) fn add(&self, subscription: SubscriptionId, buffer: Arc<Buffer>) {
@@ -135,6 +136,12 @@ impl DeliverySink for Sink {
                     buffer.adopt_prefetch(prefetch);
                 }
             }
+            Event::RetryWindowChanged { subscription, is_full } => {
+                let buffers = self.buffers.read();
+                if let Some(buffer) = buffers.get(&subscription) {
+                    buffer.state.lock().is_full_of_retries = is_full;
+                }
+            }
             Event::SlowConsumer { destination, unacknowledged, .. } => {
                 tracing::warn!(
                     %destination, unacknowledged,
@@ -171,6 +178,8 @@ struct BufferState {
     epoch: u32,
     /// Whether the provider has sent the last message to this queue browser.
     is_complete: bool,
+    /// See [`Event::RetryWindowChanged`].
+    is_full_of_retries: bool,
     close_reason: Option<CloseReason>,
 }
 
@@ -186,6 +195,7 @@ impl Buffer {
         Self { prefetch: AtomicU64::new(prefetch.into()), ..Self::default() }
     }
 
+    #[inline]
     pub(super) fn prefetch(&self) -> u32 {
         u32::try_from(self.prefetch.load(Ordering::Acquire) & !PREFETCH_OVERRIDDEN).unwrap_or(u32::MAX)
     }
@@ -226,6 +236,7 @@ impl Buffer {
 
     /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty, or if the next delivery is a
     /// redelivery and `takes_redelivery` is not set. Returns `Err` if the buffer is closed.
+    #[inline]
     pub(super) fn pop(&self, takes_redelivery: bool) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.close_reason {
@@ -256,6 +267,11 @@ impl Buffer {
         self.state.lock().is_complete
     }
 
+    pub(super) fn is_full_of_retries(&self) -> bool {
+        let state = self.state.lock();
+        state.is_full_of_retries && state.close_reason.is_none()
+    }
+
     pub(super) fn close_reason(&self) -> Option<CloseReason> {
         self.state.lock().close_reason.clone()
     }
@@ -266,6 +282,7 @@ impl Buffer {
 
     fn clear(&self) {
         let mut state = self.state.lock();
+        state.is_full_of_retries = false;
         state.queue.clear();
         self.len.store(0, Ordering::Release);
     }

@@ -14,7 +14,8 @@ use super::{ConnectionFactory, SlowConsumer, validate_name};
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
-    Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
+    Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, ProviderError,
+    Receipt,
 };
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -280,12 +281,13 @@ impl ConnectionInner {
         self.sessions.lock().remove(&session);
     }
 
+    #[inline]
     pub(super) fn check_open(&self, operation: &'static str) -> Result<(), Error> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::closed(operation, "connection"));
         }
         match self.sink.failure() {
-            Some(error) => Err(error.into()),
+            Some(error) => Err(failed(error)),
             None => Ok(()),
         }
     }
@@ -332,6 +334,11 @@ impl ConnectionInner {
             );
         }
     }
+}
+
+#[cold]
+fn failed(error: &ProviderError) -> Error {
+    error.clone().into()
 }
 
 impl Drop for ConnectionInner {

@@ -22,11 +22,13 @@ pub use delay_store::DelayStore;
 pub use factory::ConnectionFactory;
 pub use names::validate_name;
 #[doc(hidden)]
-pub use session::BlockedTime;
 pub use session::{
-    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Input, ListenerFailure, Messages, Pipeline,
-    Producer, QueueBrowser, Rejection, Release, SendCapture, SendOptions, Session, Step, XaSession,
-    set_send_headers, with_session, with_session_sync,
+    Access, BlockedTime, Committing, HandlerGuard, Output, OwnedSession, Rejected, Rejection, RunTransaction,
+    SendCapture, Sending, SessionOwner,
+};
+pub use session::{
+    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages, Producer, QueueBrowser,
+    Release, SendOptions, Session, XaSession, set_send_headers, with_session, with_session_sync,
 };
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;

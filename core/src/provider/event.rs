@@ -86,6 +86,14 @@ pub enum Event {
         /// The number of unacknowledged messages.
         unacknowledged: u64,
     },
+    /// Messages that wait in this process for a retry have filled a listener's window, so that all others wait behind
+    /// them, or they no longer do. Sent when that changes.
+    RetryWindowChanged {
+        /// The listener's subscription.
+        subscription: SubscriptionId,
+        /// Whether the window is full now.
+        is_full: bool,
+    },
     /// An XA branch that this connection took part in was committed or rolled back, possibly on another
     /// connection. Only the embedded broker sends this event, which its protocol acceptors use.
     BranchCompleted {

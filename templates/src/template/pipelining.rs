@@ -125,7 +125,7 @@ impl<D> SendBuilder<'_, D> {
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
         // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
         if !messages.is_empty() {
-            lease.session().settle_alone().await?;
+            lease.session().take_turn().await?;
         }
         let is_atomic = lease.session().is_transacted();
         let mut confirmed = vec![None; messages.len()];

@@ -1,10 +1,10 @@
 //! A healthy message whose handler meets a full destination.
 
-use std::pin::pin;
-use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
 
 use corriere::prelude::*;
+use corriere_core::client::{Access, Output, OwnedSession, SessionOwner};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, SendOptions};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
@@ -51,6 +51,26 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
     assert!(stats.failures()[1].ends_with("has not accepted the request"), "{:?}", stats.failures());
 }
 
+enum NoOwner {}
+
+impl SessionOwner for NoOwner {
+    fn hold(&self, _: usize, _: &mut dyn FnMut() -> Output) -> bool {
+        match *self {}
+    }
+
+    fn try_turn(&self, _: Access) -> bool {
+        match *self {}
+    }
+
+    fn wait_for_turn(
+        &self,
+        _: &'static str,
+        _: Access,
+    ) -> Pin<Box<dyn Future<Output = Result<(), corriere_core::Error>> + Send + '_>> {
+        match *self {}
+    }
+}
+
 /// The runtime has one thread, so the broker's answer cannot arrive between the commit and the close.
 #[tokio::test]
 async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_its_commit_arrives() {
@@ -63,19 +83,18 @@ async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_i
     let connection = ConnectionFactory::from_url(&acceptor.url()).unwrap().create_connection().await.unwrap();
     connection.start().unwrap();
     let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
-    let pipeline = session.pipeline().unwrap();
+    let owned = OwnedSession::new(&session, Weak::<NoOwner>::new());
     let consumer = session.create_consumer(&queue("in")).await.unwrap();
     let delivery = next(&consumer).await;
 
-    pipeline.begin(false);
-    let mut reply = Arc::new(Message::from_text("reply"));
-    let input =
-        pipeline.hand_over(&delivery, Some((&queue("out"), &mut reply, &SendOptions::default()))).unwrap();
-    let inputs = [&input];
-    let mut settled = pin!(pipeline.settle(&inputs));
-    assert!(settled.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    pipeline.close_consumer(&input);
-    assert!(or_timeout(settled).await.unwrap_err().error.is_full());
+    let (_, reply) =
+        owned.prepare_reply(&queue("out"), Message::from_text("reply"), &SendOptions::default()).unwrap();
+    let (transaction, mut sending) = (owned.begin(), owned.sending());
+    sending.submit_in(&transaction, 0, reply.as_slice(), true);
+    assert!(sending.rejections().await.is_empty(), "a remote broker reports the rejection at the commit");
+    let commit = owned.commit(0, transaction, [&delivery].into_iter());
+    owned.close_consumer(&delivery);
+    assert!(or_timeout(commit.rejection()).await.unwrap().error.is_full());
 
     assert_eq!(app.take_one::<u32>("in").await, 1);
 }

@@ -518,6 +518,20 @@ async fn paused_worker_returns_all_its_messages_after_the_send_timeout_if_the_br
     }
 }
 
+#[tokio::test]
+async fn reply_inherits_no_group_on_a_provider_without_groups() {
+    for (has_groups, inherited) in [(true, Some("customer-7")), (false, None)] {
+        let fixture = fixture_with(&[]).await;
+        LINK.with_borrow_mut(|link| link.hides_capabilities = !has_groups);
+        let mut message = json("a");
+        message.set_property(corriere_core::message::GROUP_ID, "customer-7").unwrap();
+        fixture.send_message("in", &message).await;
+        let _container = start(&fixture, forward::DEF, AckMode::Auto).await;
+        fixture.reports.wait_for(1).await;
+        assert_eq!(fixture.drain("out").await[0].group_id(), inherited);
+    }
+}
+
 #[jms_listener(queue = "in")]
 async fn acknowledges(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
     if text == "durably" {

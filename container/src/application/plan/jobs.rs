@@ -117,6 +117,13 @@ fn conflict(
         Some(("a job with a topic, several queues or a selector", "one queue of its own"))
     } else if table.settings.acknowledge == AckMode::Manual {
         Some(("a job with `ack = \"manual\"`", "another `ack` mode"))
+    } else if table.explicit.get("redelivery").is_some()
+        && table.settings.options.redelivery.non_blocking == Some(false)
+    {
+        Some((
+            "a job with `redelivery.non_blocking = false`",
+            "`true`, because a failed occurrence never delays the next one",
+        ))
     } else {
         None
     }

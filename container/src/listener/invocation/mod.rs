@@ -10,7 +10,7 @@ use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
 use parking_lot::Mutex;
 
-pub use self::participant::{Custody, FailedDelivery, Participant};
+pub use self::participant::{FailedDelivery, Participant};
 use super::{BoxFuture, ListenerError, ListenerThread, Shutdown, ShuttingDown};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 
@@ -29,7 +29,8 @@ pub struct Invocation {
     pub(crate) was_duplicate: bool,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
-    thread: Option<Arc<ListenerThread>>,
+    /// Tells the container whether a blocking handler is still running.
+    pub(crate) thread: Option<Arc<ListenerThread>>,
     /// `None` outside a container.
     pub(crate) shutdown: Option<Shutdown>,
     /// The metadata of the handler argument that is currently being extracted.
@@ -39,6 +40,7 @@ pub struct Invocation {
 impl Invocation {
     /// Creates the context for one call to a listener's handler.
     #[must_use]
+    #[inline]
     pub fn new(
         listener: &'static str,
         delivery: Delivery,
@@ -60,12 +62,6 @@ impl Invocation {
             shutdown: None,
             argument,
         }
-    }
-
-    /// Attaches the shared [`ListenerThread`] flag, which tells the container whether a blocking handler is
-    /// still running.
-    pub(crate) fn on_thread(self, thread: Option<Arc<ListenerThread>>) -> Self {
-        Self { thread, ..self }
     }
 
     /// Selects the handler argument to extract next.
@@ -127,6 +123,7 @@ impl Invocation {
         self.success_actions.0.get_mut().push(Box::pin(action));
     }
 
+    #[inline]
     pub(crate) fn has_success_actions(&mut self) -> bool {
         !self.success_actions.0.get_mut().is_empty()
     }

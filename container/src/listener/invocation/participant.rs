@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use corriere_core::provider::CauseKind;
 
 use super::Invocation;
-use crate::listener::{Disposition, ListenerError};
+use crate::listener::ListenerError;
+use crate::settlement::{Custody, Disposition};
 
 /// Work outside the broker that shares the outcome of one handler call.
 ///
@@ -54,19 +55,6 @@ pub struct FailedDelivery<'a> {
     pub text: &'a str,
 }
 
-/// Who is responsible for a failed message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Custody {
-    /// The broker applies the error's disposition.
-    Broker,
-    /// The broker keeps the message in its place, and counts no attempt.
-    BackPressure,
-    /// The broker dead-letters the message, which has no attempts left.
-    Exhausted,
-    /// The participant has the message, so the broker must forget it.
-    Stored,
-}
-
 impl Invocation {
     /// Adds a participant to this call, in place of any other of its type.
     #[doc(hidden)]
@@ -87,22 +75,21 @@ impl Invocation {
         !self.participants.is_empty()
     }
 
+    #[inline]
     pub(crate) fn roll_back_participants(&mut self) {
         for participant in &mut self.participants {
             participant.roll_back();
         }
     }
 
-    /// Commits the participants if `result` is `Ok`, and rolls them back otherwise.
-    pub(crate) async fn commit_participant(
-        &mut self,
-        mut result: Result<(), ListenerError>,
-    ) -> Result<(), ListenerError> {
+    /// Commits the participants in order, until one fails.
+    pub(crate) async fn commit_participants(&mut self) -> Result<(), ListenerError> {
         let mut participants = std::mem::take(&mut self.participants);
+        let mut result = Ok(());
         for participant in &mut participants {
-            match result {
-                Ok(()) => result = participant.commit(self).await,
-                Err(_) => participant.roll_back(),
+            result = participant.commit(self).await;
+            if result.is_err() {
+                break;
             }
         }
         self.participants = participants;

@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 
-use super::ack_policy::FlushPoint;
+use super::ack_policy::{AckBatching, FlushPoint};
 use super::settlement::{DeliveryTracker, remove_if_settled};
 use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
@@ -34,10 +34,11 @@ impl Session {
     pub fn pipeline_acks<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |context| {
             // The session lock orders these updates with the acks of other threads.
-            self.inner.listener_phase.fetch_add(1, Ordering::Relaxed);
+            self.inner.is_listener_running.store(true, Ordering::Relaxed);
             let poll = future.as_mut().poll(context);
-            self.inner.listener_phase.fetch_add(1, Ordering::Relaxed);
+            self.inner.is_listener_running.store(false, Ordering::Relaxed);
             for (subscription, tracker) in &mut self.inner.state.lock().subscriptions {
+                tracker.acked_at = None;
                 if tracker.batching().flush_point == FlushPoint::Suspension {
                     self.inner.flush_batch(*subscription, tracker);
                 }
@@ -72,24 +73,39 @@ impl SessionInner {
         }
     }
 
-    /// Acknowledges a delivery without waiting for the broker. Does nothing if it is already settled.
+    /// Acknowledges deliveries without waiting for the broker. Skips those that are already settled.
     ///
     /// Returns `true` if the batch has been flushed and the prefetch buffer is not empty. A listener should then
     /// yield to the runtime, so that the provider's task can run and transmit the acks.
-    pub(in crate::client) fn acknowledge_batched(&self, subscription: SubscriptionId, number: u64) -> bool {
+    pub(in crate::client) fn acknowledge_batched(
+        &self,
+        subscription: SubscriptionId,
+        numbers: impl IntoIterator<Item = u64>,
+    ) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
-        if !tracker.unsettled.remove(number) {
+        let mut has_acks = false;
+        for number in numbers {
+            if tracker.unsettled.remove(number) {
+                tracker.batched.insert(number);
+                has_acks = true;
+            }
+        }
+        if !has_acks {
             return false;
         }
-        self.batch_ack(subscription, tracker, number);
+        self.flush_if_due(subscription, tracker);
         // A receive flushes the batch only before it starts waiting, so a receive that is already waiting
         // will not flush this ack.
         if tracker.unsettled.is_empty() && tracker.is_idle() {
             self.flush_on_idle(subscription, tracker);
         }
         let should_yield = tracker.batched.is_empty() && !tracker.is_idle();
-        remove_if_settled(state, subscription);
+        if !tracker.is_open {
+            remove_if_settled(state, subscription);
+        } else if tracker.unsettled.is_empty() {
+            state.unsettled.remove(subscription.0);
+        }
         should_yield
     }
 
@@ -111,26 +127,23 @@ impl SessionInner {
         state.subscriptions.get(&subscription).is_some_and(|it| it.is_lazy() && !it.has_redelivered)
     }
 
-    /// Adds the ack of delivery `number` to the batch, and flushes the batch if it is due. Returns `true` if
-    /// the batch was flushed.
-    pub(super) fn batch_ack(
-        &self,
-        subscription: SubscriptionId,
-        tracker: &mut DeliveryTracker,
-        number: u64,
-    ) -> bool {
-        tracker.batched.insert(number);
-        let batching = tracker.batching();
-        let has_elapsed =
-            |timeout| self.connection.clock().monotonic().saturating_sub(tracker.last_flush) >= timeout;
+    /// Flushes a batch that has just grown, if it is due. Returns `true` if the batch was flushed.
+    #[inline]
+    pub(super) fn flush_if_due(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) -> bool {
+        tracker.update_limits();
+        let AckBatching { batch_size, timeout, flush_point } = *tracker.batching();
+        let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
         // A listener that has already suspended will not flush this ack.
-        let is_suspended = batching.flush_point == FlushPoint::Suspension
-            && self.listener_phase.load(Ordering::Relaxed).is_multiple_of(2);
-        let is_due = tracker.has_redelivered
+        let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
+        let mut is_due = tracker.has_redelivered
             || !tracker.is_open
             || is_suspended
-            || tracker.batched.len() >= batching.batch_size
-            || batching.timeout.is_some_and(has_elapsed);
+            || tracker.batched.len() >= batch_size;
+        if !is_due && let Some(timeout) = timeout {
+            let now = self.connection.clock().monotonic();
+            tracker.acked_at = is_listener_running.then_some(now);
+            is_due = now >= tracker.last_flush.saturating_add(timeout);
+        }
         if is_due {
             self.flush_batch(subscription, tracker);
         }
@@ -139,6 +152,7 @@ impl SessionInner {
 
     /// Flushes the batch if the number of batched acks plus unsettled deliveries has reached the batch size.
     /// Unsettled deliveries are included because they also occupy the prefetch window.
+    #[inline]
     pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         let outstanding = tracker.batched.len() + tracker.unsettled.len();
         if outstanding >= tracker.batching().batch_size {

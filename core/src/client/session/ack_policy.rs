@@ -8,7 +8,7 @@ use crate::client::factory::OptimizeAcknowledge;
 use crate::provider::Credit;
 
 /// The longest time that an ack is batched by default, while a listener handles messages without suspending.
-pub(super) const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
+const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
 
 /// A consumer's acknowledgement settings. The prefetch size can change at run time, so the methods take it as
 /// an argument.

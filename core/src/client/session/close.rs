@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{CLOSED, CLOSING, OPEN, SessionInner};
+use super::{Access, CLOSED, CLOSING, OPEN, SessionInner};
 use crate::error::Error;
 use crate::id::SubscriptionId;
 use crate::provider::{Command, Receipt};
@@ -20,7 +20,8 @@ impl SessionInner {
     pub(super) async fn close(&self) -> Result<(), Error> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
-        self.drain_pipeline().await;
+        // A refusal only concerns the effects of a handler. The earlier messages have their outcome either way.
+        _ = self.take_turn("close", Access::Follow).await;
         if self.phase.swap(CLOSED, Ordering::AcqRel) == CLOSED {
             return Ok(());
         }

@@ -216,6 +216,7 @@ impl Consumer {
     /// Returns the current prefetch size. A size of 0 means that messages are pulled on demand. If the
     /// application did not set a size, the size may come from the broker's destination policy.
     #[must_use]
+    #[inline]
     pub fn prefetch(&self) -> u32 {
         self.receiver.buffer.prefetch()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 
-use super::{AcknowledgeMode, HeldSends, Session};
+use super::{Access, AcknowledgeMode, Session};
 use crate::discard::DiscardReason;
 use crate::error::Error;
 use crate::id::SubscriptionId;
@@ -56,9 +56,6 @@ pub enum Release {
     },
     /// Discards the message by acknowledging it.
     Discard,
-    /// Acknowledges the message, which the caller has stored for another attempt.
-    #[doc(hidden)]
-    Stored,
 }
 
 impl From<Release> for AckKind {
@@ -66,12 +63,13 @@ impl From<Release> for AckKind {
         match release {
             Release::Redeliver { delay, cause } => Self::Redelivered { delay, cause },
             Release::DeadLetter { cause } => Self::Poison { cause },
-            Release::Discard | Release::Stored => Self::Standard,
+            Release::Discard => Self::Standard,
         }
     }
 }
 
 impl Delivery {
+    #[inline]
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
         let Dispatch { subscription, number, mut message, delivery_count, is_last_attempt, .. } = dispatch;
         // A provider that keeps the message can save this copy by marking the message itself.
@@ -168,13 +166,15 @@ impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
-        session.take_turn("acknowledge", HeldSends::Submit).await?;
         match self.ack_style {
             AckStyle::Pipelined => self.acknowledge_pipelined().await,
             AckStyle::Session if session.mode() == AcknowledgeMode::Client => {
                 self.session.acknowledge().await
             }
-            AckStyle::Session | AckStyle::Individual => self.acknowledge_individually().await,
+            AckStyle::Session | AckStyle::Individual => {
+                session.take_turn("acknowledge", Access::Use).await?;
+                self.acknowledge_individually().await
+            }
         }
     }
 
@@ -207,7 +207,7 @@ impl Delivery {
         if !self.session.connection().capabilities().has(Capability::DurableAcknowledge) {
             return Err(Error::Unsupported(Capability::DurableAcknowledge));
         }
-        session.take_turn(OPERATION, HeldSends::Submit).await?;
+        session.take_turn(OPERATION, Access::Use).await?;
         let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable) else {
             return reject("the message is already settled; call this method instead of `acknowledge`");
         };
@@ -231,9 +231,9 @@ impl Delivery {
         session.check_usable("release")?;
         if !matches!(release, Release::Redeliver { .. }) {
             // A final outcome must not overtake an earlier message that is being redelivered.
-            session.take_turn("release", HeldSends::Keep).await?;
+            session.take_turn("release", Access::Follow).await?;
         }
-        session.take_turn("release", HeldSends::Discard).await?;
+        session.take_turn("release", Access::Undo).await?;
         self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
             session.rollback_and_release(self.subscription, self.number, release.into()).await
@@ -257,12 +257,12 @@ impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
-        session.take_turn("acknowledge", HeldSends::Keep).await?;
+        session.take_turn("acknowledge", Access::Use).await?;
         // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
             return Box::pin(self.acknowledge_individually()).await;
         }
-        if session.acknowledge_batched(self.subscription, self.number) {
+        if session.acknowledge_batched(self.subscription, [self.number]) {
             yield_now().await;
         }
         Ok(())
@@ -272,13 +272,13 @@ impl Delivery {
     async fn acknowledge_individually(&self) -> Result<(), Error> {
         let session = self.session.inner();
         if session.acknowledges_lazily(self.subscription) {
-            session.acknowledge_batched(self.subscription, self.number);
+            session.acknowledge_batched(self.subscription, [self.number]);
             return Ok(());
         }
         self.settle(self.ack_kind()).await
     }
 
-    pub(super) fn record_discard(&self, release: &Release) {
+    fn record_discard(&self, release: &Release) {
         if matches!(release, Release::Discard)
             && !self.is_settled()
             && let Some(destination) = &self.headers().destination
@@ -288,6 +288,7 @@ impl Delivery {
     }
 
     /// Returns the consumer's subscription and the delivery number.
+    #[inline]
     pub(super) fn position(&self) -> (SubscriptionId, u64) {
         (self.subscription, self.number)
     }

@@ -9,6 +9,8 @@ use super::Session;
 
 tokio::task_local! {
     static SCOPE: Scope;
+    /// Set while user code handles the rejection of an earlier message. That code must not wait for its turn.
+    static IS_HANDLING_REJECTION: ();
 }
 
 /// Task-local context of the running message handler. If handler calls are nested, it holds the session of
@@ -30,8 +32,17 @@ impl Scope {
 }
 
 /// Returns `true` if called from a message handler or a [`with_session`] scope.
+#[inline]
 pub(super) fn is_in_handler() -> bool {
     SCOPE.try_with(|_| ()).is_ok()
+}
+
+pub(super) fn handling_rejection<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    IS_HANDLING_REJECTION.scope((), future)
+}
+
+pub(super) fn is_handling_rejection() -> bool {
+    IS_HANDLING_REJECTION.try_with(|()| ()).is_ok()
 }
 
 /// Runs `future` with `session` as the task's current session.
@@ -56,6 +67,7 @@ pub fn with_session_sync<R>(session: Session, run: impl FnOnce() -> R) -> R {
 impl Session {
     /// Returns the session of the enclosing handler or [`with_session`] scope, if any.
     #[must_use]
+    #[inline]
     pub fn current() -> Option<Self> {
         SCOPE.try_with(|scope| scope.session.clone()).ok()
     }
@@ -99,6 +111,7 @@ impl Default for Handlers {
 }
 
 impl Handlers {
+    #[inline]
     pub(super) fn enter(&self) -> HandlerGuard<'_> {
         self.running.fetch_add(1, Ordering::AcqRel);
         HandlerGuard(self)
@@ -155,9 +168,11 @@ impl Drop for WaiterGuard<'_> {
 }
 
 /// RAII guard that marks a handler as running.
-pub(super) struct HandlerGuard<'a>(&'a Handlers);
+#[derive(Debug)]
+pub struct HandlerGuard<'a>(&'a Handlers);
 
 impl Drop for HandlerGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.is_awaited.load(Ordering::SeqCst) {
             self.0.idle.notify_waiters();

@@ -15,7 +15,7 @@ mod flush_timer;
 mod handler;
 mod listener;
 mod number_set;
-mod pipeline;
+mod owner;
 mod producer;
 mod receiver;
 mod send;
@@ -26,8 +26,8 @@ mod transaction;
 mod xa;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::collections::LookupMap;
@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 
 use self::handler::{Handlers, ListenerLock};
 use self::number_set::NumberSet;
-use self::pipeline::{PipelineSignal, PipelineState};
+use self::owner::TurnWaits;
 use self::producer::ProducerIdentity;
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
@@ -54,9 +54,11 @@ pub use browser::QueueBrowser;
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
-pub use handler::{with_session, with_session_sync};
+pub use handler::{HandlerGuard, with_session, with_session_sync};
 pub use listener::ListenerFailure;
-pub use pipeline::{Input, Pipeline, Rejection, Step};
+pub use owner::{
+    Committing, Output, OwnedSession, Rejected, Rejection, RunTransaction, Sending, SessionOwner,
+};
 pub use producer::{Producer, SendOptions, set_send_headers};
 pub use subscribe::ConsumerOptions;
 pub use xa::XaSession;
@@ -89,12 +91,11 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
-    /// Advances when a poll of the future of [`Session::pipeline_acks`] begins and when it ends. While it is odd, the
-    /// listener is running, and will flush batched acks.
-    listener_phase: AtomicU64,
+    /// Whether the future of [`Session::pipeline_acks`] is being polled, and so will flush batched acks.
+    is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
-    pipeline: PipelineSignal,
+    owner: OnceLock<Weak<dyn SessionOwner>>,
     state: Mutex<SessionState>,
 }
 
@@ -121,7 +122,9 @@ struct SessionState {
     captured: Option<Vec<Arc<Message>>>,
     /// The open transaction's delayed messages, which the broker cannot schedule.
     delayed: Vec<Arc<Message>>,
-    pipeline: PipelineState,
+    /// The highest sequence number that the anonymous producer has submitted.
+    last_sequence: u64,
+    turn_waits: TurnWaits,
 }
 
 impl Session {
@@ -134,9 +137,9 @@ impl Session {
                 phase: AtomicU8::new(OPEN),
                 handlers: Handlers::default(),
                 redelivery_requests: AtomicU64::new(0),
-                listener_phase: AtomicU64::new(0),
+                is_listener_running: AtomicBool::new(false),
                 listener_lock: Arc::default(),
-                pipeline: PipelineSignal::default(),
+                owner: OnceLock::new(),
                 state: Mutex::default(),
             }),
         }
@@ -237,7 +240,7 @@ impl Session {
     pub async fn acknowledge(&self) -> Result<(), Error> {
         self.inner.check_usable("acknowledge")?;
         self.inner.check_not_capturing("acknowledge")?;
-        self.inner.take_turn("acknowledge", HeldSends::Submit).await?;
+        self.inner.take_turn("acknowledge", Access::Use).await?;
         confirm_all(match self.inner.mode {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 self.inner.settle_all(&AckKind::Standard, None)
@@ -264,7 +267,7 @@ impl Session {
                 reason: "the session is transacted; roll back instead".to_owned(),
             });
         }
-        self.inner.take_turn("recover", HeldSends::Discard).await?;
+        self.inner.take_turn("recover", Access::Undo).await?;
         let mut receipts = self.inner.flush_acks();
         let cause = Cause::failure("the session was recovered");
         receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
@@ -289,20 +292,8 @@ impl Session {
     /// Returns [`Error::IllegalState`] if the session is closed.
     pub async fn requeue(&self) -> Result<(), Error> {
         self.inner.check_usable("requeue")?;
-        self.inner.take_turn("requeue", HeldSends::Discard).await?;
+        self.inner.take_turn("requeue", Access::Undo).await?;
         let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
-        self.inner.requeue(cause).await
-    }
-
-    /// Like [`Session::requeue`], but flags the messages as redelivered, because their processing may have begun.
-    ///
-    /// # Errors
-    /// Returns [`Error::IllegalState`] if the session is closed.
-    #[doc(hidden)]
-    pub async fn requeue_interrupted(&self) -> Result<(), Error> {
-        self.inner.check_usable("requeue")?;
-        self.inner.take_turn("requeue", HeldSends::Discard).await?;
-        let cause = Cause { kind: CauseKind::Overtaken, ..Cause::failure("the listener stopped") };
         self.inner.requeue(cause).await
     }
 
@@ -320,7 +311,7 @@ impl Session {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
         // If a held send is rejected, the transaction is rollback-only and the commit reports that.
-        if let Err(error) = self.inner.take_turn("commit", HeldSends::Submit).await
+        if let Err(error) = self.inner.take_turn("commit", Access::Use).await
             && self.inner.state.lock().rollback_only.is_none()
         {
             return Err(error);
@@ -338,7 +329,7 @@ impl Session {
     /// Returns [`Error::IllegalState`] if the session is closed or not transacted.
     pub async fn rollback(&self) -> Result<(), Error> {
         self.inner.check_transacted("rollback")?;
-        self.inner.take_turn("rollback", HeldSends::Discard).await?;
+        self.inner.take_turn("rollback", Access::Undo).await?;
         let cause = Cause::failure("the transaction was rolled back");
         self.inner.rollback(cause).await
     }
@@ -433,12 +424,13 @@ impl SessionInner {
     }
 }
 
-/// What [`SessionInner::take_turn`] does with the running handler's held sends.
+/// What an operation does with the session of the running handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HeldSends {
-    Submit,
-    /// The operation is no part of the handler's transaction, so the message can still become an input.
-    Keep,
-    /// The operation rolls back or releases the message, so it is allowed even if the handler is overtaken.
-    Discard,
+pub enum Access {
+    /// It only has to follow the outputs of the earlier messages, as a send on another session does.
+    Follow,
+    /// It sends, settles or commits through the session, after the handler's held sends.
+    Use,
+    /// It rolls back or releases, and so discards the held sends.
+    Undo,
 }

@@ -120,6 +120,7 @@ impl Receiver {
     }
 
     /// Takes the next buffered delivery, if any, and acknowledges it if `auto_ack` is set.
+    #[inline]
     pub(super) fn try_next(&self, session: &Arc<SessionInner>, auto_ack: bool) -> Result<Next, CloseReason> {
         if !session.connection().sink().is_started() {
             return Ok(Next { delivery: None, skipped_expired: false });

@@ -1,15 +1,15 @@
 //! The send path shared by all producers of a session.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::coop::consume_budget;
 
 use super::super::SendOptions;
 use super::blocked_time::PendingSend;
-use super::handler::is_in_handler;
-use super::pipeline::is_handling_rejection;
+use super::handler::{is_handling_rejection, is_in_handler};
 use super::producer::{ProducerIdentity, set_send_headers};
-use super::{AcknowledgeMode, HeldSends, Session, SessionInner, SessionState};
+use super::{Access, AcknowledgeMode, Session, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
@@ -110,22 +110,24 @@ impl SessionInner {
         mut message: Arc<Message>,
         options: &SendOptions,
     ) -> Result<MessageId, Error> {
-        if self.has_pipeline() && !is_handling_rejection() {
+        if let Some(owner) = self.owner()
+            && !is_handling_rejection()
+        {
             // The application can close its own producer before a held send is submitted.
             if producer.is_none()
-                && let Some(id) = self.try_hold(destination, &mut message, options)
+                && let Some(id) = self.try_hold(&*owner, destination, &mut message, options)
             {
                 consume_budget().await;
                 return Ok(id);
             }
-            self.take_turn("send", HeldSends::Submit).await?;
-        } else {
+            self.take_turn("send", Access::Use).await?;
+        } else if is_in_handler() {
             Session::wait_for_earlier_messages().await?;
         }
         let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
         let _pending = PendingSend::begin();
         match completion {
-            Completion::Plain => drop(receipt.await?),
+            Completion::Plain => _ = receipt.await?,
             Completion::OpensWindow(producer, bytes) => {
                 receipt.await?;
                 producer.window.open(bytes);
@@ -149,6 +151,19 @@ impl SessionInner {
         // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
         consume_budget().await;
         Ok(id)
+    }
+
+    #[inline]
+    pub(super) fn check_composite(&self, destination: &Destination) -> Result<(), Error> {
+        if destination.is_composite() && !self.connection.supports(Capability::CompositeDestinations) {
+            return Err(Error::Unsupported(Capability::CompositeDestinations));
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn timeout_of(&self, options: &SendOptions) -> Option<Duration> {
+        options.timeout.or(self.connection.factory().send_timeout())
     }
 
     pub(super) fn guard_sends<'a>(
@@ -175,9 +190,7 @@ impl SessionInner {
             let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
             return Err(Error::IllegalState { operation: "send", reason });
         }
-        if destination.is_composite() && !self.connection.supports(Capability::CompositeDestinations) {
-            return Err(Error::Unsupported(Capability::CompositeDestinations));
-        }
+        self.check_composite(destination)?;
         let window_size = self.window_size(state, destination, options);
         let (identity, window_size) = match producer {
             Some(producer) => (Arc::clone(producer), window_size),
@@ -194,7 +207,7 @@ impl SessionInner {
             options,
             self.connection.clock().now(),
         );
-        if self.has_pipeline() && is_handling_rejection() {
+        if self.owner.get().is_some() && is_handling_rejection() {
             // The rejected message's transaction has been rolled back, and the open one belongs to another handler.
             if self.mode == AcknowledgeMode::Transacted {
                 return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
@@ -205,11 +218,11 @@ impl SessionInner {
             return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
         }
         if state.anonymous_producer.as_ref().is_some_and(|anonymous| anonymous.id() == producer) {
-            state.pipeline.last_sequence = id.sequence;
+            state.last_sequence = id.sequence;
         }
         let transaction =
             if self.mode == AcknowledgeMode::Transacted { Some(self.transaction(state)) } else { None };
-        let mut timeout = options.timeout.or(self.connection.factory().send_timeout());
+        let mut timeout = self.timeout_of(options);
         let completion = match window_size {
             Some(_) if identity.window.try_reserve(message.size()) => {
                 timeout = Some(SendMessage::NO_TIMEOUT);
@@ -239,6 +252,7 @@ enum Completion {
 }
 
 /// RAII guard that marks the transaction as rollback-only if a send fails or is cancelled.
+#[derive(Debug)]
 pub(super) struct SendGuard<'a> {
     session: &'a SessionInner,
     /// The destination, if the guard covers a single send.

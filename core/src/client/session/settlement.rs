@@ -24,8 +24,9 @@ use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, Pr
 /// The delivery and acknowledgement state of one consumer.
 #[derive(Debug)]
 pub(super) struct DeliveryTracker {
-    buffer: Arc<Buffer>,
+    pub(super) buffer: Arc<Buffer>,
     policy: AckPolicy,
+    limits: Limits,
     pub(super) is_open: bool,
     /// Delivery number of the last message passed to the application, or 0 if there was none.
     last_delivered: u64,
@@ -41,10 +42,11 @@ pub(super) struct DeliveryTracker {
     /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
     /// immediately instead of being batched.
     pub(super) has_redelivered: bool,
-    /// Whether the consumer has messages in the session's pipeline. `MarkDelivered` is cumulative, so sending it to
-    /// extend the window would make a lost connection cost each of them an attempt. Their acks free the window.
-    pub(super) has_inputs: bool,
+    /// See [`OwnedSession::set_has_earlier`](super::OwnedSession::set_has_earlier).
+    pub(super) has_earlier: bool,
     pub(super) last_flush: Duration,
+    /// The time of the latest ack, if its listener has not suspended since. The next receive needs no other reading.
+    pub(super) acked_at: Option<Duration>,
     /// The timer that flushes batched acks, if `jms.optimizedAckScheduledAckInterval` applies.
     pub(super) timer: Option<FlushTimer>,
     /// The receipt of the `MarkDelivered` command for the latest redelivered message.
@@ -52,9 +54,28 @@ pub(super) struct DeliveryTracker {
     pub(super) adaptive_prefetch: Option<AdaptivePrefetch>,
 }
 
+/// What a consumer's policy means at one prefetch size.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    prefetch: u32,
+    batching: AckBatching,
+    report_threshold: Option<u64>,
+}
+
+impl Limits {
+    fn new(policy: AckPolicy, prefetch: u32) -> Self {
+        Self {
+            prefetch,
+            batching: policy.batching(prefetch),
+            report_threshold: policy.report_threshold(prefetch),
+        }
+    }
+}
+
 impl DeliveryTracker {
     pub(super) fn new(buffer: Arc<Buffer>, policy: AckPolicy, now: Duration) -> Self {
         Self {
+            limits: Limits::new(policy, buffer.prefetch()),
             buffer,
             policy,
             is_open: true,
@@ -64,16 +85,27 @@ impl DeliveryTracker {
             unreported_bytes: 0,
             batched: NumberSet::default(),
             has_redelivered: false,
-            has_inputs: false,
+            has_earlier: false,
             last_flush: now,
+            acked_at: None,
             timer: None,
             attempt: None,
             adaptive_prefetch: None,
         }
     }
 
-    pub(super) fn batching(&self) -> AckBatching {
-        self.policy.batching(self.buffer.prefetch())
+    #[inline]
+    pub(super) fn batching(&self) -> &AckBatching {
+        &self.limits.batching
+    }
+
+    /// Follows a change of the prefetch size, which the provider can make at any time.
+    #[inline]
+    pub(super) fn update_limits(&mut self) {
+        let prefetch = self.buffer.prefetch();
+        if prefetch != self.limits.prefetch {
+            self.limits = Limits::new(self.policy, prefetch);
+        }
     }
 
     /// Returns whether `DupsOk` or `jms.optimizeAcknowledge` applies.
@@ -113,15 +145,15 @@ impl DeliveryTracker {
 
     /// Records that a message was passed to the application. Returns `true` if the caller must send
     /// `MarkDelivered` now, to persist the delivery count or extend the prefetch window.
-    fn record_delivery(&mut self, dispatch: &Dispatch) -> bool {
+    fn record_delivery(&mut self, dispatch: &Dispatch, bytes: usize) -> bool {
         self.last_delivered = dispatch.number;
         self.unreported += 1;
-        self.unreported_bytes += dispatch.message.size() as u64;
+        self.unreported_bytes += bytes as u64;
         let is_redelivered = dispatch.delivery_count > 1;
         self.has_redelivered |= is_redelivered;
         let is_due = is_redelivered
             || self.is_report_due()
-            || (self.unreported_bytes >= PREFETCH_REPORT_BYTES && !self.has_inputs);
+            || (self.unreported_bytes >= PREFETCH_REPORT_BYTES && !self.has_earlier);
         if is_due {
             self.unreported = 0;
         }
@@ -129,8 +161,8 @@ impl DeliveryTracker {
     }
 
     fn is_report_due(&self) -> bool {
-        let threshold = self.policy.report_threshold(self.buffer.prefetch());
-        threshold.is_some_and(|threshold| self.unreported >= threshold) && !self.has_inputs
+        self.limits.report_threshold.is_some_and(|threshold| self.unreported >= threshold)
+            && !self.has_earlier
     }
 }
 
@@ -145,7 +177,7 @@ impl SessionInner {
     ) -> Result<(Option<Dispatch>, usize), CloseReason> {
         // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
         let mut state = self.state.lock();
-        let SessionState { subscriptions, unsettled, pipeline, .. } = &mut *state;
+        let SessionState { subscriptions, unsettled, .. } = &mut *state;
         let Some(tracker) = subscriptions.get_mut(&subscription) else {
             return Err(CloseReason::Closed);
         };
@@ -155,7 +187,7 @@ impl SessionInner {
         self.replenish_credit(subscription, tracker);
         let mut expired = 0;
         let dispatch = loop {
-            let Some(dispatch) = buffer.pop(pipeline.is_empty())? else {
+            let Some(dispatch) = buffer.pop(!tracker.has_earlier)? else {
                 self.flush_on_idle(subscription, tracker);
                 self.adapt_prefetch(subscription, tracker, None);
                 return Ok((None, expired));
@@ -168,7 +200,8 @@ impl SessionInner {
             self.flush_batch(subscription, tracker);
             drop(self.acknowledge(subscription, dispatch.number, dispatch.number, AckKind::Expired, None));
         };
-        self.adapt_prefetch(subscription, tracker, Some(dispatch.message.size()));
+        let bytes = dispatch.message.size();
+        self.adapt_prefetch(subscription, tracker, Some(bytes));
         let (number, is_redelivered) = (dispatch.number, dispatch.delivery_count > 1);
         if is_redelivered {
             // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
@@ -180,17 +213,19 @@ impl SessionInner {
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
             return Ok((Some(dispatch), expired));
         }
-        let is_due = tracker.record_delivery(&dispatch);
+        let is_due = tracker.record_delivery(&dispatch, bytes);
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
             // A batch of large messages could otherwise hold all of the broker's memory.
             tracker.unreported_bytes = 0;
             self.flush_batch(subscription, tracker);
         }
-        if !auto_ack {
+        if auto_ack {
+            tracker.batched.insert(number);
+        } else {
             tracker.unsettled.insert(number);
             unsettled.insert(subscription.0);
         }
-        let flushed = auto_ack && self.batch_ack(subscription, tracker, number);
+        let flushed = auto_ack && self.flush_if_due(subscription, tracker);
         if is_due && !flushed {
             let mark = Command::MarkDelivered { subscription, number };
             if is_redelivered {
@@ -208,6 +243,7 @@ impl SessionInner {
         self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
     }
 
+    #[inline]
     pub(super) fn adapt_prefetch(
         &self,
         subscription: SubscriptionId,
@@ -215,7 +251,7 @@ impl SessionInner {
         bytes: Option<usize>,
     ) {
         let Some(adaptive) = &mut tracker.adaptive_prefetch else { return };
-        let now = self.connection.clock().monotonic();
+        let now = tracker.acked_at.take().unwrap_or_else(|| self.connection.clock().monotonic());
         if let Some(prefetch) = adaptive.on_request(now, bytes, tracker.buffer.prefetch()) {
             drop(self.resize_window(subscription, tracker, prefetch));
         }
@@ -224,7 +260,9 @@ impl SessionInner {
     /// Frees space in the prefetch window so that the provider can keep dispatching. Sends `MarkDelivered` if
     /// the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch
     /// if it is full.
+    #[inline]
     pub(super) fn replenish_credit(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
+        tracker.update_limits();
         if tracker.is_report_due() {
             tracker.unreported = 0;
             self.connection
@@ -378,6 +416,7 @@ impl SessionInner {
         prefetch: u32,
     ) -> Receipt {
         tracker.buffer.override_prefetch(prefetch);
+        tracker.update_limits();
         // Flush first, because messages with batched acks might fill a reduced prefetch window.
         self.flush_batch(subscription, tracker);
         self.replenish_credit(subscription, tracker);

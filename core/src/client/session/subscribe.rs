@@ -8,7 +8,7 @@ use super::ack_policy::AckPolicy;
 use super::adaptive_prefetch::AdaptivePrefetch;
 use super::flush_timer::FlushTimer;
 use super::settlement::DeliveryTracker;
-use super::{HeldSends, Session};
+use super::{Access, Session};
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
@@ -194,7 +194,7 @@ impl Session {
         inner.check_open(operation)?;
         if self.is_transacted() && inner.handlers.is_current() {
             // The messages that this consumer receives join the handler's transaction.
-            inner.take_turn(operation, HeldSends::Submit).await?;
+            inner.take_turn(operation, Access::Use).await?;
         }
         if options.selector.is_some() {
             self.check_supported(Capability::Selectors)?;

@@ -1,0 +1,77 @@
+//! Turns a handler's return value into an output.
+
+use std::sync::atomic::Ordering;
+
+use corriere_core::client::{Output, OwnedSession};
+use corriere_core::message::{BINARY_KEY, GROUP_ID};
+use corriere_core::panic::catch_panic_sync;
+use corriere_core::provider::Capability;
+use corriere_core::{Delivery, DiscardReason, Message, Session};
+use corriere_templates::telemetry::SendObservation;
+
+use super::failure::ReplyError;
+use super::shared::Shared;
+use super::window::SentReply;
+use crate::listener::{ListenerError, OutgoingReply};
+
+/// Addresses a reply, runs the send middleware and sets the headers. Returns `None` if nothing is left to send.
+pub(super) fn prepare(
+    shared: &Shared,
+    session: &OwnedSession,
+    delivery: &Delivery,
+    reply: OutgoingReply,
+) -> Result<Option<(Output, SentReply)>, ListenerError> {
+    let OutgoingReply { message: mut reply, destination, options } = reply;
+    let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
+    let chosen = chosen
+        .transpose()
+        .map_err(|error| ListenerError::dead_letter(format!("cannot send reply: {error}")))?;
+    let request = delivery.headers();
+    let Some(destination) =
+        chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
+    else {
+        DiscardReason::UnroutableReply.count(1);
+        // Warn only once: this is a configuration problem, not specific to this request.
+        if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
+            tracing::warn!("dropping reply: the request has no JMSReplyTo and the listener has no `send_to`");
+        }
+        return Ok(None);
+    };
+    catch_panic_sync(|| shared.settings.converter.adapt_reply(delivery.message(), &mut reply))
+        .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
+    let request_id = || request.jms_message_id().map(Into::into);
+    let headers = reply.headers_mut();
+    headers.correlation_id =
+        headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
+    let is_answer = request.reply_to.as_ref() == Some(destination);
+    if shared.settings.options.inherit_group && !is_answer {
+        inherit_group(session.session(), delivery.message(), &mut reply);
+    }
+    let span = shared.settings.send_chain.run(destination, &mut reply)?;
+    let observation = SendObservation::start(span, destination, &reply);
+    match session.prepare_reply(destination, reply, &options.or(&shared.settings.reply_options)) {
+        Ok((id, Some(output))) => Ok(Some((output, SentReply { observation, id, rejection: None }))),
+        Ok((id, None)) => {
+            observation.finish(&Ok(id));
+            Ok(None)
+        }
+        Err(error) => {
+            observation.finish(&Err(error.clone()));
+            Err(ReplyError(error).into())
+        }
+    }
+}
+
+/// Gives `output` the group or the binary key of `input`, so that the next stage keeps their order too.
+fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
+    const KEYS: [&str; 2] = [GROUP_ID, BINARY_KEY];
+    let Some((name, key)) = KEYS.into_iter().find_map(|name| Some((name, input.properties().get(name)?)))
+    else {
+        return;
+    };
+    let has_own = KEYS.into_iter().any(|name| output.properties().get(name).is_some());
+    // Another client can put a group into a broker that has none, and the provider would reject the output.
+    if !has_own && session.connection().capabilities().has(Capability::MessageGroups) {
+        output.properties_mut_unchecked().set_unchecked(name, key.clone());
+    }
+}

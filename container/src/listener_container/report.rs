@@ -1,0 +1,177 @@
+//! Reports the outcomes of messages to their spans, the log, the counters, the observer and the pool.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use corriere_core::message::BINARY_KEY;
+use corriere_core::panic::catch_panic_sync;
+use corriere_core::provider::{AckKind, Capability, CauseKind};
+use corriere_core::{Delivery, DiscardReason, RedeliveryPolicy};
+#[cfg(feature = "metrics")]
+use corriere_templates::telemetry::metrics::SecondsSince;
+
+use super::pool::BlockingRetry;
+use super::shared::{Counters, Shared};
+use super::window::{Call, Job, SentReply};
+use super::{DeliveryReport, span};
+use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
+
+/// Reports the outcome of one handler call.
+#[inline]
+pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
+    if let Some(call) = job.call.take() {
+        end_call(*call, report);
+    }
+    match report {
+        Report::Handled(outcome) => {
+            span::record(&job.span, *outcome, None, false);
+            if shared.settings.observer.is_some() {
+                return notify_each(shared, &job, *outcome, None);
+            }
+            // Nothing would read the reports, which cost a copy of each message's ids.
+            #[cfg(feature = "metrics")]
+            for _ in job.deliveries() {
+                shared.metrics.record(*outcome, SecondsSince(job.started_at));
+            }
+            shared.counters.handled.fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
+        }
+        Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
+        Report::Failed(failure) => {
+            span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
+            if failure.outcome == DeliveryOutcome::Discarded
+                && let Some(destination) = &job.delivery.headers().destination
+            {
+                DiscardReason::Application.record(destination, 1);
+            }
+            notify_each(shared, &job, failure.outcome, Some(failure));
+        }
+    }
+}
+
+/// Ends the span of the reply, and releases what the invocation holds.
+fn end_call(call: Call, report: &Report) {
+    let Some(SentReply { observation, id, rejection }) = call.reply else { return };
+    match (report, rejection) {
+        (Report::Handled(_), _) => observation.finish(&Ok(id)),
+        (Report::Failed(_), Some(error)) => observation.finish(&Err(error)),
+        (Report::Failed(_) | Report::Requeued(_), _) => {}
+    }
+}
+
+fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
+    let (listener, outcome) = (shared.listener.id, DeliveryOutcome::Redelivered);
+    let _entered = job.span.enter();
+    match failure {
+        Some(failure) if !failure.is_interrupted => {
+            span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
+            let (size, error) = (job.deliveries().len(), &failure.text);
+            tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
+        }
+        Some(_) => {
+            span::record(&job.span, outcome, None, false);
+            tracing::info!(listener, "the handler stopped early; its message will be redelivered");
+        }
+        None => span::record(&job.span, outcome, None, false),
+    }
+}
+
+fn notify_each(shared: &Shared, job: &Job, outcome: DeliveryOutcome, failure: Option<&FailureReport>) {
+    let elapsed = job.started_at.elapsed();
+    for (index, delivery) in job.deliveries().iter().enumerate() {
+        let report = DeliveryReport {
+            listener: shared.listener.id,
+            message_id: delivery.headers().message_id.clone(),
+            preserved_id: delivery.headers().preserved_id.clone(),
+            delivery_count: delivery.delivery_count(),
+            outcome,
+            panicked: failure.is_some_and(|failure| failure.panicked),
+            failure: failure.map(|failure| failure.text.clone()),
+            elapsed,
+        };
+        if index == 0 && failure.is_some_and(|failure| !failure.is_repetition) {
+            log_failure(&report);
+        }
+        notify(shared, &report);
+    }
+}
+
+fn log_failure(report: &DeliveryReport) {
+    let outcome = match report.outcome {
+        // After the last attempt, the provider logs the move to the dead-letter queue.
+        DeliveryOutcome::Redelivered => "returned to the broker",
+        DeliveryOutcome::Stored => "stored for another attempt",
+        DeliveryOutcome::DeadLettered => "dead-lettered",
+        DeliveryOutcome::Discarded => "discarded",
+        DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",
+        DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
+    };
+    tracing::warn!(
+        listener = report.listener,
+        message_id = report.jms_message_id(),
+        attempt = report.delivery_count,
+        error = report.failure,
+        outcome,
+        "listener failed"
+    );
+}
+
+/// Tells the pool that the worker has released `delivery`. The broker may send the worker nothing during the redelivery
+/// delay, so it cannot see a backlog build up.
+pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Delivery) {
+    let blocker = if blocks_worker(shared, delivery) { BlockingRetry::of(delivery) } else { None };
+    shared.pool().await_redelivery(worker, blocker);
+    shared.grow();
+}
+
+/// Returns whether a redelivery delay ends when its consumer closes, as on ActiveMQ. Our broker keeps delays itself,
+/// and the provider kit keeps them for all workers together.
+pub(super) fn delay_ends_with_consumer(shared: &Shared, delivery: &Delivery) -> bool {
+    !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery)
+        && shared.settings.factory.provider().is_ok_and(|it| !it.keeps_redelivery_delays())
+}
+
+/// Tells the pool if the delay of a failed message runs in the worker's consumer.
+pub(super) fn note_local_delay(shared: &Shared, worker: u64, delivery: &Delivery, release: &AckKind) {
+    if !delay_ends_with_consumer(shared, delivery) {
+        return;
+    }
+    let delay = match release {
+        AckKind::Redelivered { delay: Some(delay), .. } => *delay,
+        AckKind::Redelivered { delay: None, .. } if !delivery.is_last_attempt() => {
+            let policy = shared.settings.redelivery().apply_to(&RedeliveryPolicy::default());
+            policy.delay_after(delivery.delivery_count())
+        }
+        _ => return,
+    };
+    shared.pool().start_local_delay(worker, delay);
+}
+
+/// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.
+fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
+    let (settings, message) = (&shared.settings, delivery.message());
+    let is_grouped = message.group_id().is_some() || message.properties().get(BINARY_KEY).is_some();
+    // Our broker tracks no groups in an unshared subscription.
+    let blocks_for_group = is_grouped
+        && settings.destination.is_topic()
+        && !settings.subscription.is_shared()
+        && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
+    let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
+    !delivery.is_last_attempt()
+        && (blocks_for_group || policy.blocks_consumer(CauseKind::Failure, is_grouped))
+}
+
+/// Records a delivery's outcome in the container's counters and reports it to the observer.
+pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
+    #[cfg(feature = "metrics")]
+    shared.metrics.record(report.outcome, report.elapsed);
+    let counts = &shared.counters;
+    Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
+    if report.panicked {
+        Counters::increment(&counts.panicked);
+    }
+    if let Some(observer) = &shared.settings.observer
+        && let Err(panic) = catch_panic_sync(|| observer.on_delivery(report))
+    {
+        tracing::error!(listener = shared.listener.id, panic, "delivery observer panicked");
+    }
+}

@@ -1,0 +1,333 @@
+//! Shares a worker's settlement machine with its handlers, the pool and the shutdown task.
+
+use std::fmt;
+use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use corriere_core::client::{Access, Output, OwnedSession, RunTransaction, SessionOwner};
+use corriere_core::{Delivery, Error, MessageId, Session};
+use corriere_templates::telemetry::SendObservation;
+use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tracing::Span;
+
+use super::failure::Refusal;
+use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
+use crate::settlement::{self, Machine, Setup, Turn, Unsettled};
+
+/// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
+const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(super) type WorkerMachine = Machine<Job, Output>;
+
+/// What a worker keeps about a message, or a batch, until it has an outcome.
+pub(super) struct Job {
+    pub(super) delivery: Delivery,
+    /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
+    pub(super) batch: Vec<Delivery>,
+    pub(super) started_at: Instant,
+    pub(super) span: Span,
+    /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
+    pub(super) thread: Option<Arc<ListenerThread>>,
+    /// Set when the handler has returned, unless only an ack remains. A step that runs user code borrows it.
+    pub(super) call: Option<Box<Call>>,
+    /// The open transaction of the run that begins with this message.
+    pub(super) transaction: Option<RunTransaction>,
+}
+
+impl Job {
+    #[inline]
+    pub(super) fn deliveries(&self) -> &[Delivery] {
+        if self.batch.is_empty() { std::slice::from_ref(&self.delivery) } else { &self.batch }
+    }
+}
+
+/// What a participant, the error handler and the sender of a request need to know about a handler call.
+pub(super) struct Call {
+    pub(super) invocation: Invocation,
+    /// The error of the handler or its participant, until it is resolved.
+    pub(super) error: Option<ListenerError>,
+    pub(super) refusal: Refusal,
+    pub(super) reply: Option<SentReply>,
+}
+
+/// A reply whose span ends with the outcome of its input.
+pub(super) struct SentReply {
+    pub(super) observation: SendObservation,
+    pub(super) id: MessageId,
+    /// The broker's latest error.
+    pub(super) rejection: Option<Error>,
+}
+
+/// A message that a worker is handling or settling.
+#[derive(Clone, Debug)]
+pub(super) struct Activity {
+    pub(super) delivery: Delivery,
+    pub(super) started_at: Instant,
+    /// Whether the handler has succeeded, so that the message only waits for its reply or commit.
+    pub(super) has_succeeded: bool,
+    pub(super) thread: Option<Arc<ListenerThread>>,
+}
+
+/// The unsettled messages of one session.
+///
+/// Lock the machine before the session, and run no user code under its lock.
+pub(super) struct Window {
+    pub(super) session: OwnedSession,
+    machine: Mutex<WorkerMachine>,
+    /// Notified when a step has ended.
+    changed: Notify,
+    // Copies of the machine's answers, which `publish` updates once the outcomes have been reported.
+    has_current: AtomicBool,
+    has_earlier: AtomicBool,
+    is_broken: AtomicBool,
+    task: Task,
+    abandoned: Mutex<Vec<Activity>>,
+}
+
+/// Lets a waiting operation find out whether the worker's task still runs.
+#[derive(Default)]
+struct Task {
+    waker: AtomicWaker,
+    is_being_polled: AtomicBool,
+    /// Whether the task must notify [`Window::changed`] when it next suspends.
+    is_probed: AtomicBool,
+}
+
+impl Window {
+    /// Takes over `session`. `setup` describes it to the machine.
+    pub(super) fn new(session: &Session, setup: impl FnOnce(&OwnedSession) -> Setup) -> Arc<Self> {
+        Arc::new_cyclic(|window: &Weak<Self>| {
+            let owner: Weak<Self> = window.clone();
+            let session = OwnedSession::new(session, owner);
+            Self {
+                machine: Mutex::new(Machine::new(setup(&session))),
+                session,
+                changed: Notify::new(),
+                has_current: AtomicBool::new(false),
+                has_earlier: AtomicBool::new(false),
+                is_broken: AtomicBool::new(false),
+                task: Task::default(),
+                abandoned: Mutex::default(),
+            }
+        })
+    }
+
+    #[inline]
+    pub(super) fn lock(&self) -> MutexGuard<'_, WorkerMachine> {
+        self.machine.lock()
+    }
+
+    /// Lets the session and the pool see the machine's state.
+    #[inline]
+    pub(super) fn publish(&self, machine: &WorkerMachine) {
+        let has_earlier = machine.has_earlier();
+        if has_earlier != self.has_earlier() {
+            self.session.set_has_earlier(has_earlier);
+            self.has_earlier.store(has_earlier, Ordering::Release);
+        }
+        self.has_current.store(machine.has_current(), Ordering::Release);
+        self.is_broken.store(machine.is_broken(), Ordering::Release);
+    }
+
+    pub(super) fn notify(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Returns whether the worker is running a handler, or waiting for a message that is alone.
+    #[inline]
+    pub(super) fn has_current(&self) -> bool {
+        self.has_current.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the worker has left unsettled messages behind.
+    #[inline]
+    pub(super) fn has_earlier(&self) -> bool {
+        self.has_earlier.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        // A message that the worker leaves behind becomes an earlier one before it ceases to be the current one.
+        self.has_current() || self.has_earlier()
+    }
+
+    #[inline]
+    pub(super) fn is_broken(&self) -> bool {
+        self.is_broken.load(Ordering::Acquire)
+    }
+
+    /// Waits until `is_ready` holds after a step. Cancel safe.
+    pub(super) async fn wait_until(&self, is_ready: impl Fn(&WorkerMachine) -> bool) {
+        loop {
+            // The future sees every `notify_waiters` call after its creation.
+            let changed = self.changed.notified();
+            if is_ready(&self.lock()) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until the messages that the worker has left behind have an outcome. Cancel safe.
+    pub(super) async fn flush(&self) {
+        self.wait_until(|machine| !machine.has_earlier()).await;
+    }
+
+    /// Runs `poll`, which polls the worker's task.
+    #[inline]
+    pub(super) fn poll_task<T>(&self, waker: &Waker, poll: impl FnOnce() -> T) -> T {
+        self.task.is_being_polled.store(true, Ordering::Relaxed);
+        let result = poll();
+        self.task.is_being_polled.store(false, Ordering::Relaxed);
+        // Only an operation that waits for earlier messages probes the task.
+        if self.has_earlier() {
+            self.task.waker.register(waker);
+            if self.task.is_probed.swap(false, Ordering::SeqCst) {
+                self.notify();
+            }
+        }
+        result
+    }
+
+    /// Returns the oldest of the earlier messages, and the current one.
+    pub(super) fn activities(&self) -> Vec<Activity> {
+        // A provider can call the application's error handler under this lock, and that may ask for the status.
+        self.machine
+            .try_lock_for(STATUS_TIMEOUT)
+            .map(|machine| activities(machine.unsettled()))
+            .unwrap_or_default()
+    }
+
+    /// Returns whether the provider reports that messages which wait for a retry have filled its window.
+    pub(super) fn is_full_of_retries(&self) -> bool {
+        self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
+    }
+
+    /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].
+    pub(super) fn abandon(&self) {
+        let unsettled = {
+            let mut machine = self.lock();
+            let unsettled = machine.on_abandoned();
+            let earlier = unsettled.iter().filter(|it| !it.is_current).map(|it| &it.message.delivery);
+            self.session.requeue(earlier, &settlement::interrupted());
+            self.publish(&machine);
+            unsettled
+        };
+        self.notify();
+        let borrowed = unsettled.iter().map(|it| Unsettled {
+            message: &it.message,
+            has_succeeded: it.has_succeeded,
+            is_current: it.is_current,
+        });
+        self.abandoned.lock().extend(activities(borrowed));
+    }
+
+    /// Returns the activities that [`Self::abandon`] has ended.
+    pub(super) fn take_abandoned(&self) -> Vec<Activity> {
+        take(&mut self.abandoned.lock())
+    }
+
+    async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), Error> {
+        let refuse = |reason: &str| Err(Error::IllegalState { operation, reason: reason.to_owned() });
+        let waiter = Waiter::begin(self);
+        let mut sending = self.session.sending();
+        let mut is_probe_due = true;
+        loop {
+            let changed = self.changed.notified();
+            {
+                let mut machine = self.lock();
+                match machine.take_turn(access) {
+                    Turn::Wait => {}
+                    Turn::Granted(held) => break sending.submit(0, &held),
+                    Turn::Refused => {
+                        return refuse(
+                            "an earlier message must be redelivered first; this message will follow it",
+                        );
+                    }
+                }
+            }
+            if Handle::try_current().is_err() {
+                changed.await;
+                continue;
+            }
+            // The wait would never end if the handler were blocking the worker's task, as in a `block_on` call.
+            if is_probe_due {
+                self.task.is_probed.store(true, Ordering::SeqCst);
+                self.task.waker.wake();
+            }
+            let has_timed_out = tokio::time::timeout(MAX_BLOCKED_WAIT, changed).await.is_err();
+            if has_timed_out && is_probe_due && self.task.is_being_polled.load(Ordering::Relaxed) {
+                self.lock().on_thread_blocked();
+                return refuse(
+                    "the `async` handler blocks its thread, so earlier messages cannot be settled; await the call, or \
+                     make the handler a plain `fn`",
+                );
+            }
+            is_probe_due = has_timed_out;
+        }
+        drop(waiter);
+        match sending.rejections().await.pop() {
+            Some(rejection) => Err(rejection.error),
+            None => Ok(()),
+        }
+    }
+}
+
+fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a Job>>) -> Vec<Activity> {
+    let shown = unsettled.enumerate().filter(|(position, it)| *position == 0 || it.is_current);
+    let activity = |(_, it): (usize, Unsettled<&Job>)| Activity {
+        delivery: it.message.delivery.clone(),
+        started_at: it.message.started_at,
+        has_succeeded: it.has_succeeded,
+        thread: it.message.thread.clone(),
+    };
+    shown.map(activity).collect()
+}
+
+impl SessionOwner for Window {
+    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool {
+        let mut machine = self.lock();
+        let can_hold = machine.can_hold(bytes);
+        if can_hold {
+            machine.on_output(prepare(), bytes);
+        }
+        can_hold
+    }
+
+    fn try_turn(&self, access: Access) -> bool {
+        let mut machine = self.lock();
+        !machine.has_held_outputs() && matches!(machine.take_turn(access), Turn::Granted(_))
+    }
+
+    fn wait_for_turn(&self, operation: &'static str, access: Access) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.take_turn(operation, access))
+    }
+}
+
+impl fmt::Debug for Window {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Window").field("is_busy", &self.is_busy()).finish_non_exhaustive()
+    }
+}
+
+/// An operation that waits for its turn until this value is dropped.
+struct Waiter<'a>(&'a Window);
+
+impl<'a> Waiter<'a> {
+    fn begin(window: &'a Window) -> Self {
+        window.lock().on_wait_began();
+        Self(window)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.lock().on_wait_ended();
+    }
+}

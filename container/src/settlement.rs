@@ -1,0 +1,1040 @@
+//! The whole rule for what happens to a worker's messages and their outputs, as a state machine without I/O, clock or
+//! locks.
+//!
+//! A worker starts its next handler before the broker has accepted the outputs of the previous one. The unsettled
+//! messages form a window, oldest first, and each is in one `Stage`. The machine works only on the oldest message, or
+//! on a *run* of the oldest ones, so their outputs and acks keep their order. A message that is *alone* is the last of
+//! its window: the worker receives nothing until it is settled. `docs/architecture.md` draws the stages.
+//!
+//! Three functions hold the decisions:
+//!
+//! - [`Machine::next_step`] takes a successful run through its sends, its participant, its commit and its ack.
+//! - `Machine::reject` finds the message that is responsible for a rejection.
+//! - `Machine::decide` turns a [`Failure`] and its [`Disposition`] into what the broker is told.
+
+use std::collections::VecDeque;
+use std::mem::{replace, take};
+use std::time::Duration;
+
+use corriere_config::AckMode;
+use corriere_core::Error;
+use corriere_core::client::{Access, Rejected, Rejection};
+use corriere_core::provider::{AckKind, Cause, CauseKind};
+
+/// The size of a window's messages and outputs at which the worker stops receiving.
+pub const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
+/// The maximum size of the sends that are held for one handler, and of the sends that share a transaction.
+pub const MAX_RUN_BYTES: usize = 256 * 1024;
+/// The minimum size that an output counts as. Brokers charge about this much for an empty message.
+const MIN_OUTPUT_BYTES: usize = 1024;
+/// How long finished messages gather into a run while handlers follow each other without suspending.
+const MAX_GATHERING_TIME: Duration = Duration::from_millis(1);
+/// Flow control rejects a run at once, but blocks a single message without telling the client. If that message is
+/// unconfirmed for this long, the worker runs at most [`MAX_MESSAGES_AHEAD`] further.
+pub const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
+/// The number of finished messages that may wait behind a slow one. They keep a merely distant broker busy.
+pub const MAX_MESSAGES_AHEAD: usize = 32;
+/// How long a paused or stopping worker waits for one message's outputs before it takes them to be blocked.
+const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
+/// The first delay before outputs are resent to a full destination. It doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The action to take on a message whose handler failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Disposition {
+    /// Redeliver the message, up to the redelivery policy's limit.
+    Redeliver {
+        /// The delay before redelivery. If `None`, the redelivery policy determines the delay.
+        delay: Option<Duration>,
+    },
+    /// Redeliver the message without counting the attempt towards the redelivery limit.
+    ///
+    /// If the error is back pressure, such as a full destination, the delay ends when the listener pauses or stops.
+    Postpone {
+        /// The delay before redelivery.
+        delay: Duration,
+    },
+    /// Move the message to the dead-letter queue immediately.
+    DeadLetter,
+    /// Acknowledge and drop the message.
+    Discard,
+}
+
+/// The outcome of a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum DeliveryOutcome {
+    /// The handler succeeded and the container acknowledged the message. Automatic acks are pipelined,
+    /// so the broker may receive the ack later.
+    Settled,
+    /// The handler succeeded in `manual` mode, where the application must acknowledge the message.
+    LeftToListener,
+    /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the redelivery
+    /// limit.
+    Redelivered,
+    /// A saga's method failed. The message was stored with its instance for another attempt, and acknowledged.
+    Stored,
+    /// The handler failed and the message was dead-lettered.
+    DeadLettered,
+    /// The handler failed and the message was dropped without being dead-lettered.
+    Discarded,
+    /// The handler failed after it had already settled the message itself, for example by acknowledging it.
+    FailedAfterSettling,
+    /// The container could not report the handler's result to the broker, so the broker will redeliver the
+    /// message.
+    Unsettled,
+}
+
+/// A participant's answer to the offer of a failed message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Custody {
+    /// The broker keeps the message, and its disposition applies.
+    Broker,
+    /// The participant has stored the message for another attempt, so the container acknowledges it.
+    Stored,
+    /// The message has used up the attempts that the participant has counted, and is dead-lettered.
+    Exhausted,
+    /// The participant is unavailable. The broker keeps the message in its place, which costs no attempt.
+    BackPressure,
+}
+
+/// What the machine knows about its listener and its provider.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// The listener's id, which a dead letter records.
+    pub listener: &'static str,
+    /// The listener's `ack`.
+    pub mode: AckMode,
+    /// Whether the handler takes a batch.
+    pub is_batch: bool,
+    /// The configured prefetch size.
+    pub prefetch: Option<u32>,
+    /// Whether `jms.sendAcksAsync` is `false`.
+    pub waits_for_acks: bool,
+    /// Whether the listener has given up the order of its ungrouped messages.
+    pub is_non_blocking: bool,
+    /// Whether a rejected commit has no effect. If not, as on RabbitMQ, retrying a run would duplicate sends.
+    pub has_atomic_commits: bool,
+    /// Whether the provider keeps the order of sends that are not confirmed yet.
+    pub can_pipeline_outputs: bool,
+    /// How a paused or stopping worker can free its prefetched messages while an output is blocked.
+    pub remedy: Option<Remedy>,
+}
+
+/// A way to free the prefetched messages behind a blocked output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Close the consumer, and keep waiting.
+    CloseConsumer,
+    /// Requeue the whole window after this time, because the broker returns nothing while a delivery is unsettled.
+    GiveUp(Duration),
+}
+
+/// A message, or the messages of a batch, that a handler is about to process.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// The number of messages.
+    pub count: usize,
+    /// The size of the first message.
+    pub bytes: usize,
+    /// Whether a message is flagged as redelivered.
+    pub is_redelivered: bool,
+    /// Whether one more counted failure dead-letters the first message.
+    pub is_last_attempt: bool,
+    /// Whether the first message has a group.
+    pub is_grouped: bool,
+}
+
+/// How a handler has returned.
+#[derive(Clone, Copy, Debug)]
+pub enum Ending {
+    /// It has returned `Ok`.
+    Succeeded {
+        /// Whether an inbox, a saga or an `on_success` action takes part in the commit.
+        has_participant: bool,
+        /// Whether an output or other work can only be committed by the session's own transaction.
+        needs_session: bool,
+    },
+    /// It has returned an error, or panicked.
+    Failed,
+}
+
+/// An error of a handler or of an output, after the error handler has seen it. It is plain data, so formatting or
+/// dropping it cannot run user code.
+#[derive(Clone, Debug)]
+pub struct Failure {
+    /// What the handler or the error handler asks for.
+    pub disposition: Disposition,
+    /// Whether the message is at fault, or a resource is unavailable.
+    pub kind: CauseKind,
+    /// The error with its causes.
+    pub text: String,
+    /// Whether user code has panicked.
+    pub panicked: bool,
+    /// Whether the handler has stopped early because its listener is stopping.
+    pub is_interrupted: bool,
+    /// The participant's answer, or [`Custody::Broker`] if there is none.
+    pub custody: Custody,
+}
+
+/// The result of [`Step::Resolve`].
+#[derive(Debug)]
+pub struct Resolution {
+    /// The failure.
+    pub failure: Failure,
+    /// Whether the application has settled the message itself.
+    pub is_settled: bool,
+    /// Whether the listener is paused or stopping.
+    pub is_suspended: bool,
+}
+
+/// The machine's answer to an operation on the worker's session.
+#[derive(Debug)]
+pub enum Turn<O> {
+    /// Earlier messages are unsettled. Ask again when the window has changed.
+    Wait,
+    /// The operation may proceed, after it has submitted these held sends in the session's transaction.
+    Granted(Vec<O>),
+    /// An earlier message must be redelivered first, so this handler must have no further effects.
+    Refused,
+}
+
+/// Something for the worker to do that takes no time.
+#[derive(Debug)]
+pub enum Action<M> {
+    /// Acknowledge this many of the oldest messages without waiting. Call [`Machine::on_acknowledged`].
+    Acknowledge(usize),
+    /// Return this many of the oldest messages at once, with the cause [`overtaken`].
+    Requeue(usize),
+    /// Tell the error handler about an error that belongs to no handler.
+    ReportError(Box<Error>),
+    /// Record the outcome of a message that has left the window.
+    Report(M, Report),
+}
+
+/// Something for the worker to do that waits for the broker, user code or a timer. It concerns the oldest message,
+/// unless it has a [`Run`].
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Submit the run's outputs, and call [`Machine::on_sent`].
+    Send(Run),
+    /// Commit the participant, and call [`Machine::on_prepared`].
+    Prepare,
+    /// Commit the run's transaction, with its acks if the listener is transacted. Call [`Machine::on_committed`].
+    Commit(Run),
+    /// Acknowledge the message, wait for the broker, and call [`Machine::on_acknowledged`].
+    Confirm,
+    /// Turn the rejection, or else the handler's error, into a [`Failure`], and call [`Machine::on_resolved`].
+    Resolve {
+        /// The broker's error.
+        rejection: Option<Box<Rejection>>,
+        /// Whether the message is alone, so that the error handler may use the session.
+        is_alone: bool,
+    },
+    /// Wait for this long, or until the listener is paused or stopping. Call [`Machine::on_backed_off`].
+    BackOff(Duration, Box<Error>),
+    /// Tell the broker about the failure, and call [`Machine::on_released`].
+    Release(Box<Release>),
+    /// Roll back, return at once all that the session holds, and call [`Machine::on_released`].
+    Recover(Cause),
+}
+
+/// The oldest messages, which take a step together.
+#[derive(Clone, Copy, Debug)]
+pub struct Run {
+    /// The number of messages.
+    pub len: usize,
+    /// The transaction of their sends.
+    pub transaction: Transaction,
+    /// How long a paused or stopping worker waits for the step before it calls [`Machine::on_blocked`].
+    pub patience: Option<Duration>,
+}
+
+/// The transaction in which a run's outputs are sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transaction {
+    /// There is none.
+    None,
+    /// The run has one. Even a listener that is not transacted needs it, or a later send could overtake a rejected one.
+    /// The sends of several messages must not wait for flow control: nobody can consume them before the commit, so they
+    /// could be waiting for each other's space.
+    Shared,
+    /// Each message has its own, and succeeds or fails by itself.
+    Each,
+    /// The session's own, which may already have the handler's sends and further received messages.
+    Session,
+}
+
+/// What the broker is told about a failed message.
+#[derive(Clone, Debug)]
+pub struct Release {
+    /// The ack to send, unless the message is already settled.
+    pub kind: AckKind,
+    /// Whether the session's transaction is rolled back too.
+    pub rolls_back: bool,
+    /// Whether the failure is final, so that the sender of a request must learn that no result will come.
+    pub is_final: bool,
+}
+
+/// How a message has left the window.
+#[derive(Clone, Debug)]
+pub enum Report {
+    /// The handler has succeeded.
+    Handled(DeliveryOutcome),
+    /// The message was returned without an outcome, because of this failure or else of an earlier message.
+    Requeued(Option<Box<Failure>>),
+    /// The handler or the settlement has failed.
+    Failed(Box<FailureReport>),
+}
+
+/// The details of [`Report::Failed`].
+#[derive(Clone, Debug)]
+pub struct FailureReport {
+    /// What has become of the message.
+    pub outcome: DeliveryOutcome,
+    /// The error with its causes.
+    pub text: String,
+    /// Whether user code has panicked.
+    pub panicked: bool,
+    /// Whether the previous message has failed for the same reason, which is logged only once.
+    pub is_repetition: bool,
+}
+
+/// Where a message is on its way out of the window.
+#[derive(Debug)]
+enum Stage {
+    /// Its handler is running.
+    Running,
+    /// Its handler has succeeded, and the broker has none of its retained outputs.
+    Retained,
+    /// The broker has its outputs, and its participant must commit.
+    Sent,
+    /// Only the commit of its transaction remains.
+    Prepared,
+    /// Its outputs have taken effect, and only its ack remains.
+    Accepted,
+    /// The broker has rejected it, or else its handler or participant has failed.
+    Failed(Option<Box<Rejection>>),
+    /// A destination is full, and its retained outputs will be sent again.
+    BackingOff(Box<Error>),
+    /// Its failure has been decided, and the broker must be told.
+    Decided(Box<Decision>),
+    /// It must return to the broker, behind an earlier message.
+    Overtaken,
+    /// Only its report remains.
+    Done(Report),
+}
+
+#[derive(Debug)]
+struct Decision {
+    /// [`Step::Release`] or [`Step::Recover`].
+    step: Step,
+    /// The report if that step succeeds.
+    report: Report,
+    /// Whether the later messages must follow this one back to the broker.
+    holds_back: bool,
+}
+
+#[derive(Debug)]
+struct Entry<M, O> {
+    message: M,
+    arrival: Arrival,
+    stage: Stage,
+    outputs: Vec<O>,
+    output_bytes: usize,
+    is_alone: bool,
+    /// Whether an earlier message has gone back to the broker, and this one must follow it.
+    is_overtaken: bool,
+    has_succeeded: bool,
+    has_participant: bool,
+}
+
+impl<M, O> Entry<M, O> {
+    /// Returns whether the worker is still occupied with this message. If so, it is the last of the window.
+    fn is_current(&self) -> bool {
+        self.is_alone || matches!(self.stage, Stage::Running)
+    }
+
+    fn overtake(&mut self) {
+        self.is_overtaken = true;
+        match self.stage {
+            // Another consumer must not get the message while its handler runs.
+            Stage::Running | Stage::Done(_) => {}
+            _ if self.is_alone => self.stage = recover(overtaken(), None),
+            _ => self.stage = Stage::Overtaken,
+        }
+    }
+}
+
+/// The step that the worker is carrying out.
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    run: Run,
+    since: Duration,
+}
+
+/// A message in the window, as the worker sees it.
+#[derive(Debug)]
+pub struct Unsettled<M> {
+    /// The worker's own data.
+    pub message: M,
+    /// Whether its handler has succeeded, so that it waits only for its outputs or its commit.
+    pub has_succeeded: bool,
+    /// Whether the worker is still occupied with it.
+    pub is_current: bool,
+}
+
+/// The settlement of one worker's session. `M` is the worker's data about a message, and `O` is an output.
+///
+/// # Calling protocol
+///
+/// Methods that begin with `on_` are inputs. After each, carry out [`next_action`](Self::next_action) until it returns
+/// `None`. Whenever the worker suspends, also carry out [`next_step`](Self::next_step). Each step names the input that
+/// ends it, and there is one step at a time.
+///
+/// For each message:
+///
+/// 1. Wait for [`has_room`](Self::has_room). Receive no redelivered message while [`has_earlier`](Self::has_earlier),
+///    because receiving it records an attempt, and handling it may crash the process again.
+/// 2. Call [`on_received`](Self::on_received), and run the handler. Offer its transacted sends to
+///    [`can_hold`](Self::can_hold). Any other use of the session needs [`take_turn`](Self::take_turn).
+/// 3. Pass its reply to [`on_output`](Self::on_output), and call [`on_finished`](Self::on_finished).
+///
+/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. Otherwise a rejected commit would
+/// requeue a whole run, and its retry would commit outputs for messages that the session no longer holds.
+#[derive(Debug)]
+pub struct Machine<M, O> {
+    setup: Setup,
+    /// Whether a message may be in the window together with the next one.
+    can_overlap: bool,
+    window: VecDeque<Entry<M, O>>,
+    /// The size of the window's messages and outputs.
+    bytes: usize,
+    pending: Option<Pending>,
+    /// Whether runs have one message, after a rejection or because the consumer has been closed. The worker receives
+    /// nothing meanwhile.
+    is_recovering: bool,
+    /// The latest delay before the oldest message was retried, or zero.
+    retry_delay: Duration,
+    /// The number of operations that wait for their turn. No message is added to the earlier ones meanwhile.
+    waiters: usize,
+    last_yield: Duration,
+    /// The reason why the session must be replaced.
+    broken: Option<Box<Error>>,
+    unreported_error: Option<Box<Error>>,
+}
+
+/// The worker and its handler.
+impl<M, O> Machine<M, O> {
+    /// Creates a machine with an empty window.
+    #[must_use]
+    pub fn new(setup: Setup) -> Self {
+        let has_window_of_one = setup.is_batch
+            || setup.mode == AckMode::Manual
+            || setup.waits_for_acks
+            // The worker waits for each message anyway, and must count as unavailable, or the pool would not grow.
+            || setup.prefetch.is_some_and(|prefetch| prefetch <= 1)
+            || !(setup.can_pipeline_outputs || setup.is_non_blocking);
+        Self {
+            setup,
+            can_overlap: !has_window_of_one,
+            window: VecDeque::new(),
+            bytes: 0,
+            pending: None,
+            is_recovering: false,
+            retry_delay: Duration::ZERO,
+            waiters: 0,
+            last_yield: Duration::ZERO,
+            broken: None,
+            unreported_error: None,
+        }
+    }
+
+    /// Returns whether every message has been reported.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.window.is_empty()
+    }
+
+    /// Returns whether the worker is running a handler, or waiting for a message that is alone.
+    #[must_use]
+    pub fn has_current(&self) -> bool {
+        self.window.back().is_some_and(Entry::is_current)
+    }
+
+    /// Returns whether there are unsettled messages that the worker has left behind.
+    #[must_use]
+    pub fn has_earlier(&self) -> bool {
+        self.window.front().is_some_and(|oldest| !oldest.is_current())
+    }
+
+    /// Returns whether the worker must replace its session once the window is empty.
+    #[must_use]
+    pub fn is_broken(&self) -> bool {
+        self.broken.is_some()
+    }
+
+    /// Returns whether a failure is being dealt with, which also ends a wait for the next message.
+    #[must_use]
+    pub fn is_held_up(&self) -> bool {
+        self.is_recovering || self.is_broken()
+    }
+
+    /// Returns whether the worker may receive a message. `prefetch` is the consumer's present prefetch size.
+    #[must_use]
+    pub fn has_room(&self, prefetch: u32, now: Duration) -> bool {
+        let is_slow = |it: Pending| it.run.len == 1 && now.saturating_sub(it.since) >= SLOW_THRESHOLD;
+        let is_blocked = self.window.len() > MAX_MESSAGES_AHEAD && self.pending.is_some_and(is_slow);
+        let is_full = self.window.len() >= prefetch.max(1) as usize || self.bytes >= MAX_RETAINED_BYTES;
+        !(self.has_current() || self.is_held_up() || is_blocked || is_full)
+    }
+
+    /// Returns whether the worker should suspend now, so that steps are taken even though its handlers never wait.
+    pub fn should_yield(&mut self, now: Duration) -> bool {
+        let is_due = self.has_earlier() && now.saturating_sub(self.last_yield) >= MAX_GATHERING_TIME;
+        if is_due {
+            self.last_yield = now;
+        }
+        is_due
+    }
+
+    /// Adds a message whose handler starts now.
+    pub fn on_received(&mut self, message: M, arrival: Arrival) {
+        self.bytes += arrival.bytes;
+        self.window.push_back(Entry {
+            message,
+            arrival,
+            stage: Stage::Running,
+            outputs: Vec::new(),
+            output_bytes: 0,
+            is_alone: !self.can_overlap || arrival.is_redelivered,
+            is_overtaken: false,
+            has_succeeded: false,
+            has_participant: false,
+        });
+    }
+
+    /// Returns whether a send of `bytes` by the running handler can be retained until its message is committed.
+    #[must_use]
+    pub fn can_hold(&self, bytes: usize) -> bool {
+        let Some(entry) = self.window.back() else { return false };
+        self.is_transacted()
+            && matches!(entry.stage, Stage::Running)
+            && !entry.is_alone
+            && self.waiters == 0
+            && entry.output_bytes + bytes <= MAX_RUN_BYTES
+    }
+
+    /// Retains a held send or the reply of the running handler.
+    pub fn on_output(&mut self, output: O, bytes: usize) {
+        let Some(entry) = self.window.back_mut() else { return };
+        let bytes = bytes.max(MIN_OUTPUT_BYTES);
+        entry.outputs.push(output);
+        entry.output_bytes += bytes;
+        self.bytes += bytes;
+    }
+
+    /// Returns whether the current message has retained outputs.
+    #[must_use]
+    pub fn has_held_outputs(&self) -> bool {
+        self.window.back().is_some_and(|entry| entry.is_current() && !entry.outputs.is_empty())
+    }
+
+    /// Lets an operation reach the broker once it can neither overtake the outputs of earlier messages nor settle their
+    /// deliveries. If it uses the session, the current message is alone from now on.
+    pub fn take_turn(&mut self, access: Access) -> Turn<O> {
+        if self.has_earlier() {
+            return Turn::Wait;
+        }
+        let Some(entry) = self.window.back_mut() else { return Turn::Granted(Vec::new()) };
+        if entry.is_overtaken && access != Access::Undo {
+            return Turn::Refused;
+        }
+        if access == Access::Follow {
+            return Turn::Granted(Vec::new());
+        }
+        entry.is_alone = true;
+        // Once the handler has succeeded, its outputs belong to a step.
+        let held = if entry.has_succeeded { Vec::new() } else { take(&mut entry.outputs) };
+        Turn::Granted(if access == Access::Undo { Vec::new() } else { held })
+    }
+
+    /// Records that an operation has begun to wait for its turn.
+    pub fn on_wait_began(&mut self) {
+        self.waiters += 1;
+    }
+
+    /// Records that an operation no longer waits for its turn.
+    pub fn on_wait_ended(&mut self) {
+        self.waiters -= 1;
+    }
+
+    /// Records that a handler has blocked the worker's task while it waited for its turn. No later one has to wait.
+    pub fn on_thread_blocked(&mut self) {
+        self.can_overlap = false;
+    }
+
+    /// Records that the running handler has returned.
+    pub fn on_finished(&mut self, ending: Ending) {
+        let is_plain = !self.is_transacted() && self.window.len() == 1;
+        // The window is empty if the worker has been abandoned.
+        let Some(entry) = self.window.back_mut() else { return };
+        entry.is_alone |= self.waiters > 0 || entry.is_overtaken;
+        match ending {
+            Ending::Succeeded { has_participant, needs_session } => {
+                (entry.has_succeeded, entry.has_participant) = (true, has_participant);
+                entry.is_alone |= has_participant || needs_session;
+                let has_nothing_to_send = is_plain && entry.outputs.is_empty() && !has_participant;
+                entry.stage = if has_nothing_to_send { Stage::Accepted } else { Stage::Retained };
+            }
+            Ending::Failed => (entry.is_alone, entry.stage) = (true, Stage::Failed(None)),
+        }
+        if entry.is_overtaken {
+            entry.overtake();
+        }
+    }
+
+    /// Empties the window of a worker that has been aborted, and returns the messages without an outcome. The caller
+    /// requeues them, because closing the session would cost each an attempt.
+    pub fn on_abandoned(&mut self) -> Vec<Unsettled<M>> {
+        (self.pending, self.bytes, self.is_recovering) = (None, 0, false);
+        let entries = self.window.drain(..).filter(|entry| !matches!(entry.stage, Stage::Done(_)));
+        let unsettled = |entry: Entry<M, O>| Unsettled {
+            is_current: entry.is_current(),
+            has_succeeded: entry.has_succeeded,
+            message: entry.message,
+        };
+        entries.map(unsettled).collect()
+    }
+
+    /// Returns the window's messages, oldest first.
+    pub fn unsettled(&self) -> impl DoubleEndedIterator<Item = Unsettled<&M>> {
+        self.window.iter().map(|entry| Unsettled {
+            message: &entry.message,
+            has_succeeded: entry.has_succeeded,
+            is_current: entry.is_current(),
+        })
+    }
+
+    /// Returns the `len` oldest messages with their retained outputs.
+    pub fn oldest(&mut self, len: usize) -> impl Iterator<Item = (&mut M, &[O])> {
+        self.window.iter_mut().take(len).map(|entry| (&mut entry.message, &entry.outputs[..]))
+    }
+
+    /// Returns the message that was received last.
+    pub fn newest(&mut self) -> Option<&mut M> {
+        self.window.back_mut().map(|entry| &mut entry.message)
+    }
+}
+
+/// The way of a successful message.
+impl<M, O> Machine<M, O> {
+    /// Returns the next thing to do that takes no time.
+    #[inline]
+    pub fn next_action(&mut self) -> Option<Action<M>> {
+        if let Some(error) = self.unreported_error.take() {
+            return Some(Action::ReportError(error));
+        }
+        if self.pending.is_some() {
+            return None;
+        }
+        let oldest = self.window.front_mut()?;
+        match oldest.stage {
+            Stage::Accepted if self.setup.mode == AckMode::Manual => {
+                oldest.stage = Stage::Done(Report::Handled(DeliveryOutcome::LeftToListener));
+                self.remove_oldest()
+            }
+            Stage::Accepted => {
+                // Losing the ack of a redelivery would count as a failed attempt, and could dead-letter the message.
+                if oldest.arrival.is_redelivered || self.setup.waits_for_acks {
+                    return None;
+                }
+                let len = self.count_oldest(|stage| matches!(stage, Stage::Accepted));
+                self.begin(Run { len, transaction: Transaction::None, patience: None }, Duration::ZERO);
+                Some(Action::Acknowledge(len))
+            }
+            Stage::Overtaken => Some(self.requeue_overtaken()),
+            Stage::Done(_) => self.remove_oldest(),
+            _ => None,
+        }
+    }
+
+    /// Starts the next thing to do that takes time. The messages that have finished since the last run form the next.
+    pub fn next_step(&mut self, now: Duration) -> Option<Step> {
+        if self.pending.is_some() {
+            return None;
+        }
+        let oldest = self.window.front()?;
+        let step = match &oldest.stage {
+            Stage::Retained => Step::Send(self.run_of(self.gather())),
+            Stage::Sent => Step::Prepare,
+            Stage::Prepared => {
+                Step::Commit(self.run_of(self.count_oldest(|stage| matches!(stage, Stage::Prepared))))
+            }
+            Stage::Accepted => Step::Confirm,
+            Stage::Failed(rejection) => {
+                Step::Resolve { rejection: rejection.clone(), is_alone: oldest.is_alone }
+            }
+            Stage::BackingOff(error) => Step::BackOff(self.retry_delay, error.clone()),
+            Stage::Decided(decision) => decision.step.clone(),
+            Stage::Running | Stage::Overtaken | Stage::Done(_) => return None,
+        };
+        let run = match &step {
+            Step::Send(run) | Step::Commit(run) => *run,
+            _ => Run { len: 1, transaction: Transaction::None, patience: None },
+        };
+        self.begin(run, now);
+        Some(step)
+    }
+
+    /// Ends [`Step::Send`]. There is at most one rejection for each transaction, or else for each message.
+    pub fn on_sent(&mut self, rejections: Vec<Rejection>) {
+        let Some(run) = self.end() else { return };
+        for entry in self.window.iter_mut().take(run.len) {
+            entry.stage = match run.transaction {
+                _ if entry.has_participant => Stage::Sent,
+                Transaction::None => Stage::Accepted,
+                Transaction::Shared | Transaction::Each | Transaction::Session => Stage::Prepared,
+            };
+        }
+        for rejection in rejections {
+            self.reject(run, rejection);
+        }
+    }
+
+    /// Ends [`Step::Prepare`].
+    pub fn on_prepared(&mut self, has_committed: bool) {
+        let stage = match (has_committed, self.is_transacted()) {
+            (true, true) => Stage::Prepared,
+            (true, false) => Stage::Accepted,
+            (false, _) => Stage::Failed(None),
+        };
+        if self.end().is_some() {
+            self.window[0].stage = stage;
+        }
+    }
+
+    /// Ends [`Step::Commit`]. There is at most one rejection for each transaction.
+    pub fn on_committed(&mut self, rejections: Vec<Rejection>) {
+        let Some(run) = self.end() else { return };
+        let has_acks = self.is_transacted();
+        for entry in self.window.iter_mut().take(run.len) {
+            entry.stage = if has_acks { settled() } else { Stage::Accepted };
+        }
+        for rejection in rejections {
+            self.reject(run, rejection);
+        }
+    }
+
+    /// Ends [`Action::Acknowledge`] or [`Step::Confirm`].
+    #[inline]
+    pub fn on_acknowledged(&mut self, result: Result<(), Error>) {
+        let Some(run) = self.end() else { return };
+        match result {
+            Ok(()) => {
+                for position in 0..run.len {
+                    self.window[position].stage = settled();
+                }
+            }
+            Err(error) => {
+                self.window[0].stage = Stage::Done(unsettled(&error, false));
+                self.break_session(error, 1);
+            }
+        }
+    }
+
+    /// Records that the run's [`patience`](Run::patience) is over. After [`Remedy::GiveUp`], its step has ended.
+    pub fn on_blocked(&mut self) -> Option<Remedy> {
+        let remedy = self.setup.remedy?;
+        self.is_recovering = true;
+        if let Remedy::GiveUp(timeout) = remedy {
+            self.end()?;
+            let reason = format!(
+                "the listener is paused or stopping, and the broker has not accepted its outputs within \
+                 `send_timeout` ({timeout:?})"
+            );
+            self.break_session(Error::IllegalState { operation: "send", reason }, 0);
+        }
+        Some(remedy)
+    }
+
+    /// Returns how many of the oldest messages are sent together. The first always is.
+    fn gather(&self) -> usize {
+        if self.is_recovering {
+            return 1;
+        }
+        let mut bytes = 0;
+        let fits = |entry: &&Entry<M, O>| {
+            bytes += entry.output_bytes;
+            matches!(entry.stage, Stage::Retained) && !entry.is_alone && bytes <= MAX_RUN_BYTES
+        };
+        self.window.iter().take_while(fits).count().max(1)
+    }
+
+    fn run_of(&self, len: usize) -> Run {
+        let (is_alone, is_atomic) = (self.window[0].is_alone, self.setup.has_atomic_commits);
+        let has_sends = || self.window.iter().take(len).any(|entry| !entry.outputs.is_empty());
+        let transaction = match self.is_transacted() {
+            true if is_alone => Transaction::Session,
+            true if is_atomic => Transaction::Shared,
+            true => Transaction::Each,
+            false if is_atomic && len > 1 && has_sends() => Transaction::Shared,
+            false => Transaction::None,
+        };
+        let patience = match self.setup.remedy {
+            // The worker itself closes its consumer while it waits for a message that is alone.
+            _ if is_alone || !is_atomic => None,
+            Some(Remedy::GiveUp(timeout)) => Some(timeout),
+            // Flow control rejects a run instead of blocking it, and its retry needs the open consumer.
+            Some(Remedy::CloseConsumer) if len > 1 => None,
+            // After a rejection, each message may wait only briefly, but there can be many of them.
+            Some(Remedy::CloseConsumer) if self.is_recovering => Some(Duration::ZERO),
+            Some(Remedy::CloseConsumer) => Some(BLOCKED_THRESHOLD),
+            None => None,
+        };
+        Run { len, transaction, patience }
+    }
+
+    #[inline]
+    fn remove_oldest(&mut self) -> Option<Action<M>> {
+        let Entry { message, arrival, stage, output_bytes, .. } = self.window.pop_front()?;
+        let Stage::Done(report) = stage else {
+            unreachable!("only a message with a report leaves the window")
+        };
+        self.bytes -= arrival.bytes + output_bytes;
+        self.retry_delay = Duration::ZERO;
+        if self.is_recovering && !self.has_earlier() {
+            self.is_recovering = false;
+        }
+        Some(Action::Report(message, report))
+    }
+
+    fn count_oldest(&self, is_included: impl Fn(&Stage) -> bool) -> usize {
+        self.window.iter().take_while(|entry| is_included(&entry.stage)).count()
+    }
+
+    fn begin(&mut self, run: Run, since: Duration) {
+        self.pending = Some(Pending { run, since });
+    }
+
+    /// Returns `None` if the worker has been abandoned during the step.
+    fn end(&mut self) -> Option<Run> {
+        Some(self.pending.take()?.run)
+    }
+
+    fn is_transacted(&self) -> bool {
+        self.setup.mode == AckMode::Transacted
+    }
+}
+
+/// The way of a failed message.
+impl<M, O> Machine<M, O> {
+    /// Deals with a rejection, which costs at most the responsible message an attempt.
+    fn reject(&mut self, run: Run, rejection: Rejection) {
+        self.is_recovering = true;
+        if run.transaction == Transaction::Shared && run.len > 1 {
+            // Sending the messages one at a time finds the responsible one.
+            for entry in self.window.iter_mut().take(run.len) {
+                entry.stage = Stage::Retained;
+            }
+            if !self.can_resend(&rejection) {
+                // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
+                self.break_session(rejection.error, 0);
+            }
+            return;
+        }
+        let position = rejection.position;
+        // A remote broker reports a transacted send that does not fit only at the commit. The session's own transaction
+        // has taken the handler's sends with it, so there is nothing to retry.
+        let is_full_output = rejection.error.is_full() && run.transaction != Transaction::Session;
+        if rejection.what != Rejected::Commit || is_full_output {
+            self.window[position].stage = Stage::Failed(Some(Box::new(rejection)));
+            return;
+        }
+        let error = rejection.error;
+        let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_back_pressure());
+        let kind = AckKind::Redelivered { delay: None, cause };
+        let release = Release { kind, rolls_back: run.transaction == Transaction::Session, is_final: false };
+        self.window[position].stage = Stage::Decided(Box::new(Decision {
+            step: Step::Release(Box::new(release)),
+            report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
+            holds_back: self.keeps_order(&self.window[position]),
+        }));
+        if matches!(error, Error::TransactionRolledBack { .. }) {
+            self.unreported_error = Some(Box::new(error));
+        } else {
+            self.break_session(error, run.len);
+        }
+    }
+
+    /// Returns whether sending the same outputs again keeps the guarantee of the listener's mode. Without a transacted
+    /// listener, a duplicate is allowed but a lost output is not.
+    fn can_resend(&self, rejection: &Rejection) -> bool {
+        let is_rolled_back = matches!(rejection.error, Error::TransactionRolledBack { .. });
+        rejection.what != Rejected::Commit || !self.is_transacted() || (is_rolled_back && rejection.is_held)
+    }
+
+    /// Returns whether the later messages must follow `entry` if it is redelivered.
+    fn keeps_order(&self, entry: &Entry<M, O>) -> bool {
+        self.setup.has_atomic_commits && (entry.arrival.is_grouped || !self.setup.is_non_blocking)
+    }
+
+    /// Ends [`Step::Resolve`].
+    pub fn on_resolved(&mut self, resolution: Resolution) {
+        if self.end().is_none() {
+            return;
+        }
+        let oldest = &self.window[0];
+        // A redelivery would needlessly repeat the handlers of the finished messages behind this one.
+        let has_work_to_keep = self.keeps_order(oldest)
+            && !resolution.is_suspended
+            && self.window.get(1).is_some_and(|next| !next.is_current());
+        if let Stage::Failed(Some(rejection)) = &oldest.stage
+            && rejection.error.is_full()
+            && self.can_resend(rejection)
+            && resolution.failure.disposition == (Disposition::Redeliver { delay: None })
+            && has_work_to_keep
+        {
+            self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+            self.window[0].stage = Stage::BackingOff(Box::new(rejection.error.clone()));
+        } else {
+            self.window[0].stage = self.decide(oldest, resolution);
+        }
+    }
+
+    /// Ends [`Step::BackOff`].
+    pub fn on_backed_off(&mut self) {
+        if self.end().is_some() {
+            self.window[0].stage = Stage::Retained;
+        }
+    }
+
+    /// Decides what the broker is told about a failure. The [`CauseKind`] determines whether it costs an attempt.
+    fn decide(&self, entry: &Entry<M, O>, Resolution { failure, is_settled, .. }: Resolution) -> Stage {
+        if failure.is_interrupted {
+            return recover(interrupted(), Some(failure));
+        }
+        if entry.arrival.count > 1 {
+            // It is not known yet which message has caused the failure, so the worker tries smaller batches.
+            return recover(Cause::failure("its batch failed").with_kind(CauseKind::Resource), Some(failure));
+        }
+        let (disposition, kind) = match failure.custody {
+            Custody::Exhausted => (Disposition::DeadLetter, failure.kind),
+            Custody::BackPressure => (failure.disposition, CauseKind::Resource),
+            Custody::Broker | Custody::Stored => (failure.disposition, failure.kind),
+        };
+        let cause =
+            Cause::failure(&*failure.text).with_kind(kind).with_listener(Some(self.setup.listener.into()));
+        let (ack, outcome, is_final) = match disposition {
+            _ if failure.custody == Custody::Stored => (AckKind::Standard, DeliveryOutcome::Stored, false),
+            Disposition::Redeliver { delay } => {
+                // A handler that has released the message itself may have done so without counting the attempt.
+                let is_last = entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
+                (AckKind::Redelivered { delay, cause }, DeliveryOutcome::Redelivered, is_last)
+            }
+            Disposition::Postpone { delay } => {
+                // Back pressure keeps its kind, and with it the message's place, whoever has chosen the delay.
+                let cause =
+                    if kind == CauseKind::Resource { cause } else { cause.with_kind(CauseKind::Postponed) };
+                (AckKind::Redelivered { delay: Some(delay), cause }, DeliveryOutcome::Redelivered, false)
+            }
+            Disposition::DeadLetter => (AckKind::Poison { cause }, DeliveryOutcome::DeadLettered, true),
+            Disposition::Discard => (AckKind::Standard, DeliveryOutcome::Discarded, true),
+        };
+        let release = Release { kind: ack, rolls_back: entry.is_alone && self.is_transacted(), is_final };
+        let outcome = if is_settled { DeliveryOutcome::FailedAfterSettling } else { outcome };
+        Stage::Decided(Box::new(Decision {
+            holds_back: matches!(release.kind, AckKind::Redelivered { .. }) && self.keeps_order(entry),
+            step: Step::Release(Box::new(release)),
+            report: failed(outcome, failure.text, failure.panicked),
+        }))
+    }
+
+    /// Ends [`Step::Release`] or [`Step::Recover`].
+    pub fn on_released(&mut self, result: Result<(), Error>) {
+        if self.end().is_none() {
+            return;
+        }
+        let Stage::Decided(decision) = replace(&mut self.window[0].stage, Stage::Overtaken) else {
+            unreachable!("only a decided message is released")
+        };
+        let Decision { mut report, holds_back, .. } = *decision;
+        if let Err(error) = result {
+            if let Report::Requeued(failure) = report {
+                report = match failure {
+                    Some(failure) => failed(DeliveryOutcome::Unsettled, failure.text, failure.panicked),
+                    None => {
+                        let text = format!("the message could not be returned to the broker: {error}");
+                        failed(DeliveryOutcome::Unsettled, text, false)
+                    }
+                };
+            }
+            self.break_session(error, 1);
+        } else if holds_back {
+            self.window.iter_mut().skip(1).for_each(Entry::overtake);
+        }
+        if let Report::Failed(failure) = &mut report
+            && self.is_broken()
+        {
+            failure.outcome = DeliveryOutcome::Unsettled;
+        }
+        self.window[0].stage = Stage::Done(report);
+    }
+
+    /// Returns the oldest overtaken messages to the broker. Their handlers will run again.
+    fn requeue_overtaken(&mut self) -> Action<M> {
+        let len = self.count_oldest(|stage| matches!(stage, Stage::Overtaken));
+        for (position, entry) in self.window.iter_mut().take(len).enumerate() {
+            entry.stage = Stage::Done(match &self.broken {
+                Some(error) => unsettled(error, position > 0),
+                None => Report::Requeued(None),
+            });
+        }
+        Action::Requeue(len)
+    }
+
+    /// Makes the worker replace its session, and returns the messages from `position` on to the broker.
+    fn break_session(&mut self, error: Error, position: usize) {
+        self.window.iter_mut().skip(position).for_each(Entry::overtake);
+        if self.broken.is_none() {
+            self.unreported_error = Some(Box::new(error.clone()));
+            self.broken = Some(Box::new(error));
+        }
+    }
+}
+
+/// Returns the cause for a message that follows an earlier one. It is flagged as redelivered, but uses up no attempt.
+#[must_use]
+pub fn overtaken() -> Cause {
+    Cause::failure("an earlier message must be redelivered first").with_kind(CauseKind::Overtaken)
+}
+
+/// Returns the cause for a message that a graceful stop has interrupted. It has the same effect as [`overtaken`].
+#[must_use]
+pub fn interrupted() -> Cause {
+    Cause::failure("the listener stopped").with_kind(CauseKind::Overtaken)
+}
+
+fn recover(cause: Cause, failure: Option<Failure>) -> Stage {
+    let report = Report::Requeued(failure.map(Box::new));
+    Stage::Decided(Box::new(Decision { step: Step::Recover(cause), report, holds_back: false }))
+}
+
+fn settled() -> Stage {
+    Stage::Done(Report::Handled(DeliveryOutcome::Settled))
+}
+
+fn failed(outcome: DeliveryOutcome, text: String, panicked: bool) -> Report {
+    Report::Failed(Box::new(FailureReport { outcome, text, panicked, is_repetition: false }))
+}
+
+fn unsettled(error: &Error, is_repetition: bool) -> Report {
+    let (outcome, text) = (DeliveryOutcome::Unsettled, unsettled_text(error));
+    Report::Failed(Box::new(FailureReport { outcome, text, panicked: false, is_repetition }))
+}
+
+fn unsettled_text(error: &Error) -> String {
+    format!("the listener returned Ok, but the message could not be settled: {error}")
+}

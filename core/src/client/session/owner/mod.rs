@@ -1,0 +1,445 @@
+//! The seam between a session and the listener container that settles its messages.
+//!
+//! The session asks its [`SessionOwner`] before an operation of the application reaches the broker. The owner acts
+//! through an [`OwnedSession`], whose methods only translate into commands. All decisions are the owner's.
+
+mod output;
+
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub use self::output::{Output, Sending};
+use super::handler::{handling_rejection, is_handling_rejection};
+use super::settlement::remove_if_settled;
+use super::{Access, Delivery, HandlerGuard, SendOptions, Session, SessionInner};
+use crate::destination::Destination;
+use crate::error::Error;
+use crate::id::{MessageId, SubscriptionId, TransactionId};
+use crate::message::Message;
+use crate::provider::{AckKind, Cause, Command, ProviderError, Receipt};
+
+/// The owner of a session's unsettled messages.
+pub trait SessionOwner: Send + Sync {
+    /// Offers a transacted send of `bytes`. If the owner retains it, it calls `prepare` once and returns `true`.
+    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool;
+
+    /// Grants `access` if there is nothing to wait for or to submit.
+    fn try_turn(&self, access: Access) -> bool;
+
+    /// Waits until `operation` may reach the broker.
+    fn wait_for_turn(
+        &self,
+        operation: &'static str,
+        access: Access,
+    ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>>;
+}
+
+/// The broker's refusal of an output or a commit.
+#[derive(Clone, Debug)]
+pub struct Rejection {
+    /// The place of the message in its run, as the owner has given it.
+    pub position: usize,
+    /// What was refused.
+    pub what: Rejected,
+    /// The provider's error.
+    pub error: Error,
+    /// Whether the session still holds the messages. It does not if their consumer has closed during a commit.
+    pub is_held: bool,
+}
+
+/// The subject of a [`Rejection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejected {
+    /// A send that the handler made in its transaction.
+    Send,
+    /// The handler's return value.
+    Reply,
+    /// The commit.
+    Commit,
+}
+
+/// A transaction beside the session's own. Dropping it without a commit rolls it back.
+#[derive(Debug)]
+pub struct RunTransaction {
+    session: Session,
+    number: u64,
+    is_open: bool,
+}
+
+impl RunTransaction {
+    fn id(&self) -> TransactionId {
+        TransactionId::Local(self.number)
+    }
+}
+
+impl Drop for RunTransaction {
+    fn drop(&mut self) {
+        if self.is_open {
+            let rollback = Command::Rollback { transaction: self.id(), cause: None };
+            drop(self.session.inner.connection.submit(rollback));
+        }
+    }
+}
+
+/// A submitted commit of a [`RunTransaction`].
+#[derive(Debug)]
+pub struct Committing<'a> {
+    session: &'a SessionInner,
+    position: usize,
+    receipt: Receipt,
+    /// The deliveries that the transaction acknowledges.
+    acks: Option<(SubscriptionId, Vec<u64>)>,
+}
+
+impl Committing<'_> {
+    /// Waits for the broker. After a rejection, the deliveries are unsettled again.
+    pub async fn rejection(self) -> Option<Rejection> {
+        let Self { session, position, receipt, acks } = self;
+        let Err(error) = receipt.await else {
+            if let Some((subscription, numbers)) = acks {
+                session.forget(subscription, &numbers);
+            }
+            return None;
+        };
+        let is_held =
+            acks.is_none_or(|(subscription, numbers)| session.take_back(subscription, &numbers, &error));
+        Some(Rejection { position, what: Rejected::Commit, error: error.into(), is_held })
+    }
+}
+
+/// A session as its owner uses it. Where a method takes several deliveries, they are in order and have one consumer.
+#[derive(Clone, Debug)]
+pub struct OwnedSession(Session);
+
+impl OwnedSession {
+    /// Makes `owner` the owner of `session`, unless it has had one.
+    #[must_use]
+    pub fn new(session: &Session, owner: Weak<dyn SessionOwner>) -> Self {
+        _ = session.inner.owner.set(owner);
+        Self(session.clone())
+    }
+
+    /// Returns the session as the application sees it.
+    #[must_use]
+    #[inline]
+    pub fn session(&self) -> &Session {
+        &self.0
+    }
+
+    #[inline]
+    fn inner(&self) -> &SessionInner {
+        &self.0.inner
+    }
+
+    /// Keeps the session and its connection open until the guard is dropped, even if a handler calls `close`.
+    #[inline]
+    #[must_use]
+    pub fn enter_handler(&self) -> HandlerGuard<'_> {
+        self.inner().handlers().enter()
+    }
+
+    /// Returns whether `jms.sendAcksAsync` is `false`.
+    #[must_use]
+    pub fn waits_for_acks(&self) -> bool {
+        !self.inner().connection.factory().sends_acks_async()
+    }
+
+    /// Returns `jms.sendTimeout`, if it is set.
+    #[must_use]
+    pub fn send_timeout(&self) -> Option<Duration> {
+        self.inner().connection.factory().send_timeout()
+    }
+
+    /// Returns whether the provider reports that messages which wait for a retry have filled a consumer's window.
+    #[must_use]
+    pub fn is_full_of_retries(&self) -> bool {
+        self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
+    }
+
+    /// Says whether the next message would be received behind unsettled ones. If so, a redelivered message stays in the
+    /// buffer. No window is extended either: `MarkDelivered` is cumulative, so a lost connection would cost each of the
+    /// earlier messages an attempt.
+    pub fn set_has_earlier(&self, has_earlier: bool) {
+        for tracker in self.inner().state.lock().subscriptions.values_mut() {
+            tracker.has_earlier = has_earlier;
+            if !has_earlier {
+                tracker.wake_receivers();
+            }
+        }
+    }
+
+    /// Excludes the time until the next receive from the processing time that adaptive prefetch measures.
+    pub fn stop_measuring(&self) {
+        for (subscription, tracker) in &mut self.inner().state.lock().subscriptions {
+            self.inner().adapt_prefetch(*subscription, tracker, None);
+        }
+    }
+
+    /// Returns whether the session's own transaction has anything besides one consumer's deliveries.
+    #[must_use]
+    pub fn has_other_work(&self) -> bool {
+        let state = self.inner().state.lock();
+        state.transaction.is_some() || state.rollback_only.is_some() || state.unsettled.len() > 1
+    }
+
+    /// Sets the headers of the running handler's reply. Returns no output if an outbox has captured the reply.
+    ///
+    /// # Errors
+    /// Fails if an outbox could never send the reply.
+    pub fn prepare_reply(
+        &self,
+        destination: &Destination,
+        message: Message,
+        options: &SendOptions,
+    ) -> Result<(MessageId, Option<Output>), Error> {
+        self.inner().prepare_reply(destination, Arc::new(message), options)
+    }
+
+    /// Begins a transaction beside the session's own.
+    #[must_use]
+    pub fn begin(&self) -> RunTransaction {
+        let connection = &self.inner().connection;
+        let transaction =
+            RunTransaction { session: self.0.clone(), number: connection.next_number(), is_open: true };
+        drop(connection.submit(Command::Begin { transaction: transaction.id() }));
+        transaction
+    }
+
+    /// Starts a series of sends whose confirmations are awaited together.
+    #[must_use]
+    pub fn sending(&self) -> Sending<'_> {
+        Sending::new(self.inner())
+    }
+
+    /// Acknowledges `deliveries` in `transaction`, and submits its commit. They count as settled meanwhile.
+    pub fn commit<'a>(
+        &self,
+        position: usize,
+        mut transaction: RunTransaction,
+        deliveries: impl Iterator<Item = &'a Delivery>,
+    ) -> Committing<'_> {
+        let session = self.inner();
+        let acks = split(deliveries).map(|(subscription, numbers)| (subscription, Vec::from_iter(numbers)));
+        if let Some((subscription, numbers)) = &acks
+            && let Some(tracker) = session.state.lock().subscriptions.get_mut(subscription)
+        {
+            for number in numbers {
+                tracker.unsettled.remove(*number);
+            }
+            let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+            drop(session.acknowledge(*subscription, first, last, AckKind::Standard, Some(transaction.id())));
+        }
+        transaction.is_open = false;
+        let receipt =
+            session.connection.submit(Command::Commit { transaction: transaction.id(), one_phase: true });
+        Committing { session, position, receipt, acks }
+    }
+
+    /// Adds the acks of the unsettled `deliveries` to their consumer's batch. Returns whether the caller should yield,
+    /// so that the provider's task can transmit a flushed batch.
+    ///
+    /// # Errors
+    /// Fails if the session or its connection has ended, and a delivery is unsettled.
+    #[inline]
+    pub fn acknowledge<'a>(&self, deliveries: impl Iterator<Item = &'a Delivery>) -> Result<bool, Error> {
+        let session = self.inner();
+        let Some((subscription, mut numbers)) = split(deliveries) else { return Ok(false) };
+        match session.check_usable("acknowledge") {
+            Ok(()) => Ok(session.acknowledge_batched(subscription, numbers)),
+            Err(error) if numbers.any(|number| session.is_unsettled(subscription, number)) => Err(error),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Settles `delivery` with `kind`, unless it is settled. If `rolls_back` is set, also rolls back the session's own
+    /// transaction, and releases all other deliveries.
+    ///
+    /// # Errors
+    /// Fails if the broker does not confirm that.
+    pub async fn release(&self, delivery: &Delivery, kind: AckKind, rolls_back: bool) -> Result<(), Error> {
+        let (subscription, number) = delivery.position();
+        if rolls_back {
+            self.inner().check_usable("release")?;
+            return self.inner().rollback_and_release(subscription, number, kind).await;
+        }
+        if !delivery.is_settled() {
+            self.inner().check_usable("release")?;
+        }
+        if let Some(receipt) = self.inner().settle_one(subscription, number, kind) {
+            receipt.await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the unsettled `deliveries` for immediate redelivery, without waiting for the broker.
+    pub fn requeue<'a>(&self, deliveries: impl Iterator<Item = &'a Delivery>, cause: &Cause) {
+        let session = self.inner();
+        let Some((subscription, numbers)) = split(deliveries) else { return };
+        let state = &mut *session.state.lock();
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
+        // The deliveries must still count as unsettled, or a range of batched acks could cover them.
+        session.flush_batch(subscription, tracker);
+        let numbers: Vec<_> = numbers.map(|number| (number, tracker.unsettled.remove(number))).collect();
+        // A range must not span a delivery whose commit is under way.
+        for run in numbers.split(|(_, was_unsettled)| !was_unsettled) {
+            let (Some(&(first, _)), Some(&(last, _))) = (run.first(), run.last()) else { continue };
+            session.recall(subscription, tracker, last);
+            let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+            drop(session.acknowledge(subscription, first, last, kind, None));
+        }
+        remove_if_settled(state, subscription);
+    }
+
+    /// Rolls back the session's own transaction, and returns all unsettled deliveries for immediate redelivery.
+    ///
+    /// # Errors
+    /// Fails if the broker does not confirm that.
+    pub async fn recover(&self, cause: Cause) -> Result<(), Error> {
+        self.inner().check_usable("requeue")?;
+        self.inner().requeue(cause).await
+    }
+
+    /// Closes the consumer of `delivery`, which returns its prefetched messages to the broker.
+    pub fn close_consumer(&self, delivery: &Delivery) {
+        drop(self.inner().close_subscription(delivery.position().0));
+    }
+
+    /// Runs user code that handles the rejection of an earlier message, while another handler may be running. The code's
+    /// transacted sends are discarded, as by a rollback, and it cannot settle messages.
+    pub async fn handle_rejection<F: Future>(&self, future: F) -> F::Output {
+        handling_rejection(future).await
+    }
+}
+
+/// Returns the consumer of `deliveries` and their numbers, or `None` if there are none.
+#[inline]
+fn split<'a>(
+    mut deliveries: impl Iterator<Item = &'a Delivery>,
+) -> Option<(SubscriptionId, impl Iterator<Item = u64>)> {
+    let (subscription, first) = deliveries.next()?.position();
+    Some((subscription, std::iter::once(first).chain(deliveries.map(|delivery| delivery.position().1))))
+}
+
+/// The time that operations have waited for their turn.
+#[derive(Debug, Default)]
+pub(super) struct TurnWaits {
+    waiters: usize,
+    /// When the first of the present waiters began to wait.
+    since: Option<Instant>,
+    earlier: Duration,
+}
+
+/// An operation that waits for its turn until this value is dropped.
+struct Waiter<'a>(&'a SessionInner);
+
+impl<'a> Waiter<'a> {
+    fn begin(session: &'a SessionInner) -> Self {
+        let waits = &mut session.state.lock().turn_waits;
+        waits.waiters += 1;
+        waits.since.get_or_insert_with(Instant::now);
+        Self(session)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let waits = &mut self.0.state.lock().turn_waits;
+        waits.waiters -= 1;
+        if waits.waiters == 0
+            && let Some(since) = waits.since.take()
+        {
+            waits.earlier += since.elapsed();
+        }
+    }
+}
+
+impl Session {
+    /// Waits until the calling handler may use this session directly: the earlier messages are settled, and its held
+    /// sends are submitted. Does nothing outside a listener container.
+    ///
+    /// # Errors
+    /// Fails if a held send is rejected, or if an earlier message must be redelivered first.
+    #[doc(hidden)]
+    pub async fn take_turn(&self) -> Result<(), Error> {
+        if is_handling_rejection() {
+            return Ok(());
+        }
+        Self::wait_for_earlier_messages().await?;
+        self.inner.take_turn("send", Access::Use).await
+    }
+
+    /// Waits until the messages before that of the calling handler are settled, so that an output on another session
+    /// cannot overtake theirs. Returns at once outside a listener container. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if an earlier message must be redelivered first.
+    #[doc(hidden)]
+    pub async fn wait_for_earlier_messages() -> Result<(), Error> {
+        match Self::current() {
+            Some(session) if !is_handling_rejection() => {
+                session.inner.take_turn("send", Access::Follow).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the total time that this session's handlers have waited for earlier messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time_waited(&self) -> Duration {
+        let waits = &self.inner.state.lock().turn_waits;
+        waits.earlier + waits.since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
+
+impl SessionInner {
+    #[inline]
+    pub(super) fn owner(&self) -> Option<Arc<dyn SessionOwner>> {
+        self.owner.get()?.upgrade()
+    }
+
+    /// Waits until the owner, if there is one, lets `operation` reach the broker.
+    pub(super) async fn take_turn(&self, operation: &'static str, access: Access) -> Result<(), Error> {
+        let Some(owner) = self.owner() else { return Ok(()) };
+        if is_handling_rejection() {
+            let reason = "the container settles this message; return a disposition instead".to_owned();
+            return Err(Error::IllegalState { operation, reason });
+        }
+        if owner.try_turn(access) {
+            return Ok(());
+        }
+        let _waiter = Waiter::begin(self);
+        owner.wait_for_turn(operation, access).await
+    }
+
+    /// Marks the deliveries of a failed commit as unsettled again. Returns `false` if their consumer has closed, in
+    /// which case the broker may have requeued the messages.
+    fn take_back(&self, subscription: SubscriptionId, numbers: &[u64], error: &ProviderError) -> bool {
+        let state = &mut *self.state.lock();
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
+            // If the close arrived after the rollback, the broker still waits for the outcome of these deliveries.
+            // Without a tracker, nothing else can release them.
+            let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
+            let kind = AckKind::Redelivered { delay: None, cause };
+            drop(self.acknowledge(subscription, numbers[0], numbers[numbers.len() - 1], kind, None));
+            return false;
+        };
+        for number in numbers {
+            tracker.unsettled.insert(*number);
+        }
+        state.unsettled.insert(subscription.0);
+        tracker.is_receiving()
+    }
+
+    /// Stops tracking the deliveries of a successful commit.
+    fn forget(&self, subscription: SubscriptionId, numbers: &[u64]) {
+        let state = &mut *self.state.lock();
+        if let (Some(tracker), Some(last)) = (state.subscriptions.get_mut(&subscription), numbers.last()) {
+            tracker.on_acknowledged(*last);
+        }
+        remove_if_settled(state, subscription);
+    }
+}
