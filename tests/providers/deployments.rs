@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ::corriere::listener::{AckMode, ListenerDef, ListenerError, Shutdown};
 use ::corriere::listener_container::{ContainerSettings, ListenerContainer};
-use corriere_core::Destination;
+use corriere_core::{AcknowledgeMode, Destination};
 use corriere_templates::JsonConverter;
 use tokio::sync::Notify;
 
@@ -55,7 +55,22 @@ async fn interrupted_handler_costs_no_attempt(peer: &Peer) {
     }
 }
 
+/// The policy allows three attempts.
+async fn repeated_stops_never_dead_letter_a_message(peer: &Peer) {
+    for mode in [AckMode::Auto, AckMode::Transacted] {
+        let queue = peer.queue(&format!("deployed.{mode:?}"));
+        peer.send_numbered(&queue, 1).await;
+        for stops_early in [true, false].repeat(4) {
+            interrupt(settings(peer, &queue, mode), stops_early).await;
+        }
+        let session = peer.session(AcknowledgeMode::Auto).await;
+        let consumer = session.create_consumer(&queue).await.unwrap();
+        assert!(next(&consumer).await.headers().redelivered(), "{mode:?}");
+    }
+}
+
 over_each_peer! {
+    repeated_stops_never_dead_letter_a_message,
     interrupted_handler_costs_no_attempt as "Redelivery: a graceful stop during a handler costs no attempt"
         except ActiveMq "the stops have used up attempts"
         except RabbitMq "the stops have used up attempts",

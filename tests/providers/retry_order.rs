@@ -128,6 +128,32 @@ async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer
     or_timeout(container.stop()).await;
 }
 
+/// Our broker keeps the waiting messages itself, so it has no such limit.
+async fn status_reports_a_window_that_is_full_of_retries(peer: &Peer) {
+    let queue = peer.queue("overflowing");
+    let session = peer.session(AcknowledgeMode::Transacted).await;
+    for text in ["down"; 1_200].into_iter().chain(["up"]) {
+        let mut message = Message::from_text(text);
+        if peer.kind != Kind::RabbitMq {
+            message.set_property(GROUP_ID, text).unwrap();
+        }
+        session.send(&queue, &message, &SendOptions::default()).await.unwrap();
+    }
+    or_timeout(session.commit()).await.unwrap();
+    let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
+        (settings.prefetch, settings.options.redelivery.non_blocking) = (Some(10), Some(true));
+    });
+    if matches!(peer.kind, Kind::ActiveMq | Kind::RabbitMq) {
+        let is_reported =
+            || container.status().problem().is_some_and(|it| it.contains("filled the provider's window"));
+        wait_until("the status reports the window", is_reported).await;
+    } else {
+        wait_until("the healthy group passes", || !starting_with(&calls, "up").is_empty()).await;
+        assert_eq!(container.status().problem(), None);
+    }
+    or_timeout(container.stop()).await;
+}
+
 async fn non_blocking_subscriber_keeps_the_order_of_a_group(peer: &Peer) {
     let topic = peer.topic("events");
     let options = "jms.redeliveryPolicy.initialRedeliveryDelay=50&jms.nonBlockingRedelivery=true";
@@ -145,6 +171,7 @@ over_each_peer! {
     non_blocking_subscriber_keeps_the_order_of_a_group except RabbitMq "MessageGroups",
     ungrouped_messages_pass_a_failed_one_if_there_are_several_workers,
     single_worker_waits_for_an_ungrouped_message_and_reports_it,
+    status_reports_a_window_that_is_full_of_retries,
 }
 
 #[test]

@@ -360,6 +360,9 @@ impl<L: Link> Task<L> {
 
     fn deliver(&mut self) {
         self.config.context.deliver(take(&mut self.window.dispatched));
+        for event in self.window.events.drain(..) {
+            self.config.context.notify(event);
+        }
     }
 
     async fn extend_if_due(&mut self) -> Result<(), ProviderError> {

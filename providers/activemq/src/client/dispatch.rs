@@ -115,7 +115,12 @@ impl State {
             }
             self.effects.deliveries.push(dispatch);
         }
-        if subscription.count_waiting() {
+        let was_full = subscription.is_full_of_retries();
+        let has_waiting = subscription.count_waiting();
+        if subscription.is_full_of_retries() != was_full {
+            self.effects.events.push(Event::RetryWindowChanged { subscription: id, is_full: !was_full });
+        }
+        if has_waiting {
             self.extend_window(id);
         }
         // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.

@@ -1,13 +1,13 @@
 //! Distributes the messages of a window among local consumers and applies their redelivery policies.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::FailureOutcome;
 use corriere_core::provider::{
-    Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, Subscribe,
+    Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe,
 };
 use corriere_core::{Clock, RedeliveryPolicy, SessionId, SubscriptionId};
 use tokio::time::Instant;
@@ -31,7 +31,7 @@ pub(super) struct Consumer<T> {
     credit: Credit,
     /// The unused credit of a consumer with [`Credit::Explicit`].
     granted: usize,
-    policy: RedeliveryPolicy,
+    pub(super) policy: RedeliveryPolicy,
     is_open: bool,
     is_exclusive: bool,
     /// Whether the consumer is open, and no other consumer excludes it.
@@ -40,6 +40,8 @@ pub(super) struct Consumer<T> {
     blocked_until: Option<Instant>,
     /// The delayed messages that wait only to slow this consumer down, by due time and arrival.
     throttled: Vec<(Instant, u64)>,
+    /// Whether the consumer has been told that retries have filled the window.
+    is_told_full: bool,
     epoch: u32,
     last_number: u64,
     /// The dispatched messages that the application is not known to have received, with their delivery numbers.
@@ -61,6 +63,7 @@ impl<T> Consumer<T> {
             is_active: false,
             blocked_until: None,
             throttled: Vec::new(),
+            is_told_full: false,
             epoch: 0,
             last_number: 0,
             prefetched: VecDeque::new(),
@@ -314,10 +317,20 @@ impl<T> Window<T> {
             }
         }
         self.assign_ready();
-        if self.backlog.is_full()
-            && self.backlog.next_redelivery().is_some()
-            && let Some(destination) = self.unreported_overflow.take()
-        {
+        self.report_overflow();
+    }
+
+    /// Tells the consumers and the log if retries have filled the window.
+    fn report_overflow(&mut self) {
+        let has_overflowed = self.backlog.is_full() && self.backlog.next_redelivery().is_some();
+        for (subscription, consumer) in &mut self.consumers {
+            // A blocked consumer would receive nothing anyway.
+            let is_full = has_overflowed && consumer.blocked_until.is_none();
+            if replace(&mut consumer.is_told_full, is_full) != is_full {
+                self.events.push(Event::RetryWindowChanged { subscription: *subscription, is_full });
+            }
+        }
+        if has_overflowed && let Some(destination) = self.unreported_overflow.take() {
             tracing::warn!(
                 %destination,
                 waiting = self.backlog.waiting(),

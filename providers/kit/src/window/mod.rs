@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, Dispatch, Subscribe};
+use corriere_core::provider::{Cause, Dispatch, Event, Subscribe};
 use corriere_core::{ConnectionId, Destination, Message, Selector, SubscriptionId};
 use tokio::time::Instant;
 
@@ -103,6 +103,8 @@ pub struct Window<T> {
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
     pub(crate) dispatched: Vec<Dispatch>,
+    /// The events to pass to the client.
+    pub(crate) events: Vec<Event>,
 }
 
 impl<T> Window<T> {
@@ -120,6 +122,7 @@ impl<T> Window<T> {
             stores_attempts: false,
             backlog: Backlog::new(),
             dispatched: Vec::new(),
+            events: Vec::new(),
         }
     }
 

@@ -77,6 +77,29 @@ fn key_waits_for_its_delayed_message() {
 }
 
 #[test]
+fn consumers_learn_when_retries_fill_the_window_and_when_they_no_longer_do() {
+    let changes = |window: &mut Window<&str>| -> Vec<_> {
+        let change = |event| match event {
+            Event::RetryWindowChanged { subscription, is_full } => (subscription.0, is_full),
+            other => panic!("{other:?}"),
+        };
+        window.events.drain(..).map(change).collect()
+    };
+    let mut window = window(false);
+    for consumer in [1, 2] {
+        window.consumers.get_mut(&SubscriptionId(consumer)).unwrap().policy.non_blocking = true;
+    }
+    push(&mut window, &["a"; 999]);
+    settle(&mut window, 1, 1, retry_in_an_hour());
+    assert_eq!(changes(&mut window), []);
+    push(&mut window, &["a"]);
+    window.dispatch(Instant::now());
+    assert_eq!(changes(&mut window), [(1, true), (2, true)]);
+    window.dispatch(Instant::now() + HOUR);
+    assert_eq!(changes(&mut window), [(1, false), (2, false)]);
+}
+
+#[test]
 fn exhausted_message_is_acknowledged_and_frees_its_key_only_after_its_dead_letter() {
     let mut window = window(false);
     window.push(Incoming { failures: 7, ..Incoming::new("a1", Message::from_text("a1")).with_key("a") });

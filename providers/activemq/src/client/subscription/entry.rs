@@ -28,6 +28,11 @@ pub(super) struct UnackedMessage {
     /// The delivery number that was assigned when the message was last delivered.
     pub(super) number: u64,
     pub(super) was_delivered: bool,
+    /// Whether closing the consumer need not report the message as delivered. ActiveMQ counts an attempt for that, which
+    /// is also its only way to flag a message. One that is flagged already and has not failed here gains nothing by it.
+    pub(super) is_spared: bool,
+    /// The failures that the broker had counted when the message arrived.
+    earlier_failures: u32,
 }
 
 impl UnackedMessage {
@@ -43,6 +48,8 @@ impl UnackedMessage {
             blocks_consumer: false,
             number: 0,
             was_delivered: false,
+            is_spared: false,
+            earlier_failures: failures,
         }
     }
 
@@ -61,6 +68,7 @@ impl UnackedMessage {
             }
             _ => None,
         };
+        self.is_spared = self.earlier_failures > 0 && self.attempts.failures() == self.earlier_failures;
         self.blocks_consumer = policy.blocks_consumer(cause.kind, self.message.group_id().is_some());
         outcome
     }

@@ -59,6 +59,8 @@ pub(super) struct Subscription {
     waiting: usize,
     /// Whether more messages have waited than the limits allow, which is logged once.
     has_overflowed: bool,
+    /// Whether that is so at present.
+    is_full: bool,
     epoch: u32,
     /// The number of redelivery requests sent to a Corriere broker. The broker stamps each dispatch with its
     /// own copy of this number, which lets the client detect stale dispatches.
@@ -142,6 +144,7 @@ impl Subscription {
             extended: 0,
             waiting: 0,
             has_overflowed: false,
+            is_full: false,
             epoch: 0,
             broker_epoch: 0,
             is_closed: false,
@@ -231,7 +234,7 @@ impl Subscription {
     /// Counts the messages that a listener's other messages may pass. Call it after taking all deliveries. Returns
     /// whether there are any.
     pub(super) fn count_waiting(&mut self) -> bool {
-        self.waiting = 0;
+        (self.waiting, self.is_full) = (0, false);
         if self.ready.is_empty() || !self.is_listener() {
             return false;
         }
@@ -242,6 +245,7 @@ impl Subscription {
                 break;
             }
             if self.waiting == MAX_WAITING_MESSAGES || bytes >= MAX_WAITING_BYTES {
+                self.is_full = true;
                 if !std::mem::replace(&mut self.has_overflowed, true) {
                     tracing::warn!(
                         destination = ?self.destination,
@@ -255,6 +259,11 @@ impl Subscription {
             bytes += entry.message.size();
         }
         self.waiting > 0
+    }
+
+    /// Returns whether the last count has found more waiting messages than the limits allow.
+    pub(super) fn is_full_of_retries(&self) -> bool {
+        self.is_full
     }
 
     fn is_non_blocking(&self) -> bool {
@@ -284,7 +293,7 @@ impl Subscription {
         let mut count = 0;
         for (_, arrival) in self.numbers.range(self.delivered_up_to + 1..=number) {
             if let Some(entry) = self.unacked.get_mut(*arrival) {
-                entry.was_delivered = true;
+                (entry.was_delivered, entry.is_spared) = (true, false);
             }
             count += 1;
         }
@@ -434,7 +443,11 @@ impl Subscription {
         let last = if self.is_listener() {
             // ActiveMQ counts an attempt for every message up to this one, also for those that wait behind a retry of
             // their group and have never run.
-            self.unacked.iter().take_while(|(_, entry)| entry.was_delivered).last()
+            self.unacked
+                .iter()
+                .take_while(|(_, entry)| entry.was_delivered)
+                .filter(|(_, entry)| !entry.is_spared)
+                .last()
         } else {
             self.unacked.iter().rfind(|(_, entry)| entry.was_delivered)
         };
