@@ -122,7 +122,7 @@ impl RedeliveryPolicy {
         match self.scope {
             RetryScope::Consumer => true,
             RetryScope::GroupOrConsumer => !is_grouped,
-            RetryScope::Group => !is_grouped && cause == CauseKind::Overtaken,
+            RetryScope::Group => !is_grouped && (self.is_blocking_chosen || cause == CauseKind::Overtaken),
         }
     }
 }

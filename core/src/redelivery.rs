@@ -33,6 +33,9 @@ pub struct RedeliveryPolicy {
     /// The order that the consumer has been promised.
     #[doc(hidden)]
     pub scope: RetryScope,
+    /// Whether `non_blocking` is `false` by choice. Only then does it apply to a listener with several workers.
+    #[doc(hidden)]
+    pub is_blocking_chosen: bool,
 }
 
 /// The messages that wait behind a failed one, from the widest set to the narrowest. A listener container chooses it.
@@ -43,7 +46,7 @@ pub enum RetryScope {
     Consumer,
     /// The message's group. An ungrouped message holds back the consumer.
     GroupOrConsumer,
-    /// The message's group. An ungrouped message holds back nothing.
+    /// The message's group. An ungrouped message holds back nothing, unless blocking has been chosen.
     Group,
 }
 
@@ -58,6 +61,7 @@ impl Default for RedeliveryPolicy {
             jitter_percent: 0,
             non_blocking: false,
             scope: RetryScope::Consumer,
+            is_blocking_chosen: false,
         }
     }
 }
@@ -124,6 +128,7 @@ impl RedeliveryOverrides {
             jitter_percent: self.jitter_percent.unwrap_or(policy.jitter_percent),
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
             scope: self.scope.max(policy.scope),
+            is_blocking_chosen: self.non_blocking.map_or(policy.is_blocking_chosen, |it| !it),
         }
     }
 }

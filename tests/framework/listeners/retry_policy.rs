@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use corriere::core::SendOptions;
+use corriere::listener_container::ContainerSettings;
 use corriere::prelude::*;
 use corriere_tests::log_capture::LogCapture;
 
-use crate::listeners::support::{Fixture, Log, wait_until};
+use crate::listeners::support::{Fixture, Log, json, queue, wait_until};
 
 #[jms_listener(queue = "in", redelivery = "patient")]
 async fn patient(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
@@ -62,4 +64,55 @@ async fn retry_that_holds_up_the_queue_is_logged_with_the_settings() {
     wait_until("the warning is logged", || !log.lines_containing(&["held up", "non_blocking"]).is_empty())
         .await;
     assert!(container.status().problem().is_some_and(|problem| problem.contains("patient")));
+}
+
+#[tokio::test]
+async fn expired_message_no_longer_holds_up_the_listener() {
+    let fixture = Fixture::new().await;
+    let configure = |settings: &mut ContainerSettings| {
+        settings.options.stall_threshold = Duration::from_millis(1);
+        settings.options.redelivery.initial_delay = Some(secs(3_600));
+    };
+    let container = fixture.start_with(plain::DEF, configure).await;
+    let options = SendOptions::default().with_time_to_live(secs(60));
+    fixture.session.send(&queue("in"), &json("down"), &options).await.unwrap();
+    wait_until("the status reports the wait", || container.status().held_up.is_some()).await;
+    fixture.clock.advance(secs(60));
+    assert_eq!(container.status().held_up, None);
+}
+
+#[tokio::test]
+async fn blocking_that_the_broker_configures_applies_to_a_listener_with_several_workers() {
+    for (config, waiting) in [
+        ("", 2),
+        ("broker.redelivery.non_blocking = false", 3),
+        ("broker.policies.in = { queue = 'in', redelivery.non_blocking = false }", 3),
+    ] {
+        let listener = plain::DEF.set("concurrency", "2-2").set("prefetch", "1");
+        let app = TestApp::new().config(config).listeners([listener]).bean(Log::default()).start().await;
+        // Each failure blocks one of the two workers, or none.
+        for text in ["down", "down", "up"] {
+            app.send("in", text).await;
+        }
+        app.idle().await;
+        let pending = app.broker().counts(&queue("in")).unwrap().pending;
+        assert_eq!(pending, waiting, "{config}");
+    }
+}
+
+#[test]
+fn job_cannot_choose_blocking_redelivery() {
+    let check = |table: &str| {
+        let text = format!("[broker]\nname = 'blocking-job'\n[{table}]\nredelivery.non_blocking = false");
+        let document = corriere::config::Document::from_text("config.toml", &text).unwrap();
+        let job = ListenerDef::new("sweep", async || {}).set("every", "1h");
+        Application::from_document(document)
+            .listeners([job])
+            .check()
+            .map(drop)
+            .map_err(|error| error.to_string())
+    };
+    let error = check("listeners.sweep").unwrap_err();
+    assert!(error.contains("never delays the next one"), "{error}");
+    check("listener_containers.default").unwrap();
 }

@@ -34,8 +34,8 @@ struct RedeliveryConfig {
     #[key(equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`")]
     jitter_percent: Option<u8>,
     /// Whether a consumer continues with later messages while a failed message waits for redelivery. In a
-    /// listener, it applies only to ungrouped messages, and is on by default for a job or with several workers.
-    #[key(default = false)]
+    /// listener, it applies only to ungrouped messages. If no table sets it, it is on for a listener with several
+    /// workers, and otherwise off. It is always on for a job.
     #[key(equivalent = "`spring.activemq.non-blocking-redelivery`, `jms.nonBlockingRedelivery`")]
     non_blocking: Option<bool>,
 }
