@@ -25,4 +25,5 @@ mod retry_policy;
 mod scaling;
 mod selection;
 mod shutdown;
+mod simulation;
 mod topics;
