@@ -127,7 +127,7 @@ pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Del
 /// and the providers without atomic transactions keep them for all workers together.
 pub(super) fn delay_ends_with_consumer(shared: &Shared, delivery: &Delivery) -> bool {
     !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery)
-        && shared.settings.factory.provider().is_ok_and(|it| it.has_atomic_transactions())
+        && shared.settings.factory.provider().is_ok_and(|it| !it.keeps_redelivery_delays())
 }
 
 /// Tells the pool if the delay of a failed message runs in the worker's consumer.

@@ -172,6 +172,16 @@ impl ContainerSettings {
     pub(crate) fn can_release_prefetch(&self) -> bool {
         !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }
+
+    /// Returns whether a consumer can close without costing a prefetched message an attempt or its place, a failed one its
+    /// delay, or the consumer its turn. That takes a provider that keeps these in a transactional store.
+    pub(crate) fn has_free_handover(&self) -> bool {
+        !self.destination.consumer_exclusive()
+            && self
+                .factory
+                .provider()
+                .is_ok_and(|it| it.keeps_redelivery_delays() && it.has_atomic_transactions())
+    }
 }
 
 impl fmt::Debug for ContainerSettings {

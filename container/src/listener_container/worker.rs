@@ -26,6 +26,8 @@ use crate::middleware::Pause;
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
+/// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
+const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
 /// adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
@@ -455,7 +457,16 @@ impl Worker {
                 }
             }
         };
+        let other_processes = async {
+            loop {
+                tokio::time::sleep(HANDOVER_THRESHOLD).await;
+                if can_release && consumer.has_buffered() && self.shared.settings.has_free_handover() {
+                    return;
+                }
+            }
+        };
         tokio::select! {
+            () = other_processes => {}
             // The watch sender is owned by `shared`, so the channel cannot close during this wait.
             _ = suspended => {}
             () = others, if self.shared.pool().concurrency().upper() > 1 => {}
