@@ -11,7 +11,7 @@ use crate::peer::{Peer, next, or_timeout};
 over_each_peer! {
     consumer_advisories_report_existing_new_and_closed_consumers
         except RabbitMq "Unsupported(Selectors)"
-        except Postgres "advisory topics",
+        except Postgres "consumer priorities",
     advisories_follow_the_life_of_a_connection
         as "Topics: advisories"
         except RabbitMq "advisory topics"

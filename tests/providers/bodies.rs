@@ -112,7 +112,7 @@ async fn send_with_an_oversized_header_fails_but_the_connection_stays_open(peer:
     for delivery_mode in [DeliveryMode::Persistent, DeliveryMode::NonPersistent] {
         let options = SendOptions::default().with_delivery_mode(delivery_mode);
         let sent = or_timeout(session.send(&q, &message, &options)).await;
-        if peer.is_embedded() {
+        if peer.is_embedded() || peer.kind == Kind::Postgres {
             sent.unwrap();
             next(&consumer).await;
         } else {

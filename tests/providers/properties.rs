@@ -61,8 +61,9 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
     for (name, value) in message.properties().iter() {
         assert_eq!(received.properties().get(name), Some(value), "{name}");
     }
-    // The broker adds a property to the first message of a group.
-    assert_eq!(received.properties().len(), 6 + 1, "{:?}", received.properties());
+    // A broker adds a property to the first message of a group.
+    let added = usize::from(peer.kind != Kind::Postgres);
+    assert_eq!(received.properties().len(), 6 + added, "{:?}", received.properties());
 }
 
 /// Property names are not validated when a message is decoded, so that properties set by third-party clients

@@ -12,7 +12,7 @@ use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summari
 over_each_peer! {
     feature_demos_print_the_expected_output
         except RabbitMq "does not support browsing"
-        except Postgres "selectors on queues",
+        except Postgres "composite destinations",
     wildcard_consumer_rolls_back_and_commits_messages_of_several_queues
         as "Destinations: wildcards in queue names"
         except RabbitMq "wildcards in queue names"
@@ -98,25 +98,32 @@ async fn retroactive_consumer_receives_the_retained_message(peer: &Peer) {
     assert_eq!(text(next(&consumer).await.message()), "retained");
 }
 
-async fn join(session: &Session, topic: &Destination, is_durable: bool) -> Result<Consumer, Error> {
+async fn join(
+    peer: &Peer,
+    session: &Session,
+    topic: &Destination,
+    is_durable: bool,
+) -> Result<Consumer, Error> {
+    // On PostgreSQL, consumers do not take turns: a message goes to the one that claims it first.
+    let options = ConsumerOptions::default().with_prefetch((peer.kind == Kind::Postgres).then_some(0));
     if is_durable {
-        session.create_shared_durable_consumer(topic, "s").await
+        session.create_shared_durable_consumer_with(topic, "s", &options).await
     } else {
-        session.create_shared_consumer(topic, "s").await
+        session.create_shared_consumer_with(topic, "s", &options).await
     }
 }
 
 async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     let (topic, session) = (peer.topic("t"), peer.session(Auto).await);
     for is_durable in [false, true] {
-        let staying = join(&session, &topic, is_durable).await;
+        let staying = join(peer, &session, &topic, is_durable).await;
         let (staying, other) = (staying.unwrap(), peer.session(Client).await);
-        let conflict = join(&other, &peer.topic("other"), is_durable).await.unwrap_err().to_string();
+        let conflict = join(peer, &other, &peer.topic("other"), is_durable).await.unwrap_err().to_string();
         assert!(
             conflict.contains("shared subscription `s` is in use by a consumer with a different"),
             "{conflict}"
         );
-        let leaving = join(&other, &topic, is_durable).await.unwrap();
+        let leaving = join(peer, &other, &topic, is_durable).await.unwrap();
         peer.send_numbered(&topic, 2).await;
         assert_eq!(receive_summaries(&staying, 1).await, first_deliveries(1..=1));
         assert_eq!(receive_summaries(&leaving, 1).await, first_deliveries(2..=2));
@@ -125,7 +132,7 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
         staying.close().await.unwrap();
 
         send_text(&session, &topic, "offline").await;
-        let consumer = join(&session, &topic, is_durable).await.unwrap();
+        let consumer = join(peer, &session, &topic, is_durable).await.unwrap();
         // RabbitMQ deletes a non-durable subscription only after a minute without consumers.
         assert_eq!(consumer.receive_no_wait().await.unwrap().is_some(), is_durable || peer.is_rabbitmq());
         let deletion = session.unsubscribe_shared("s").await;

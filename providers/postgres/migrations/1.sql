@@ -432,7 +432,7 @@ BEGIN
                 AND NOT EXISTS (
                     SELECT FROM corriere.queue_messages
                     WHERE queue = p_queue AND state IN ('claimed', 'retrying') AND group_key = key
-                        AND coalesce(consumer, 0) <> p_consumer
+                        AND consumer IS DISTINCT FROM p_consumer
                 )
             ORDER BY group_key, id LIMIT p_count
         ) AS next
@@ -468,7 +468,7 @@ BEGIN
                     AND NOT EXISTS (
                         SELECT FROM corriere.queue_messages
                         WHERE queue = p_queue AND state IN ('claimed', 'retrying') AND group_key = key
-                            AND coalesce(consumer, 0) <> p_consumer
+                            AND consumer IS DISTINCT FROM p_consumer
                     )
                 ORDER BY group_key, id LIMIT least(cardinality(ids), p_group_limit)
             ) AS waiting

@@ -66,6 +66,7 @@ async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_mani
         (URL, "kafka://127.0.0.1:9092?kafka.linger.ms=5", "kafka"),
         (URL, "NATS://127.0.0.1:4222", "nats"),
         (URL, "failover:(rabbitmq://127.0.0.1:5672,rabbitmq://127.0.0.1:5673)", "rabbitmq"),
+        (URL, "postgresql://shop:secret@127.0.0.1/shop?sslmode=require", "postgres"),
         (URL, "ssl://127.0.0.1:61617", "tls"),
         (URL, "discovery:(multicast://default)", "discovery"),
         ("data_sources.db.url", "mysql://127.0.0.1/shop", "mysql"),

@@ -15,7 +15,7 @@ async fn group_moves_to_another_process_only_when_it_is_settled() {
     let first = next(&holder).await;
     assert_eq!(available(&waiter).await, ["b 1"]);
     first.acknowledge().await.unwrap();
-    assert_eq!([text(&next(&waiter).await), text(&next(&waiter).await)], ["a 2", "a 3"]);
+    assert_eq!([text(next(&waiter).await.message()), text(next(&waiter).await.message())], ["a 2", "a 3"]);
 }
 
 #[tokio::test]

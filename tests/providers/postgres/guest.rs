@@ -99,7 +99,7 @@ async fn polling_alone_delivers_and_measures_the_backlog() {
 
     let consumer = consumer(&peer, 10).await;
     send(&schema.process(""), ["polled"]).await;
-    assert_eq!(text(&next(&consumer).await), "polled");
+    assert_eq!(text(next(&consumer).await.message()), "polled");
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE query = 'LISTEN \"polling\"'";
     assert_eq!(schema.sql(listening), "0");
 
@@ -118,7 +118,7 @@ async fn damaged_row_is_dead_lettered_with_its_bytes() {
     send(&peer, ["damaged", "intact"]).await;
     schema.sql("UPDATE queue_messages SET body = 'junk' WHERE id = 1");
     let consumer = consumer(&peer, 10).await;
-    assert_eq!(text(&next(&consumer).await), "intact");
+    assert_eq!(text(next(&consumer).await.message()), "intact");
     let letters =
         peer.session(AcknowledgeMode::Auto).await.create_consumer(&peer.dlq_for(&jobs())).await.unwrap();
     assert_eq!(next(&letters).await.body(), Message::from_bytes(&b"junk"[..]).body());

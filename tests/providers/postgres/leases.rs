@@ -96,7 +96,7 @@ async fn listener_reports_a_frozen_server_and_resumes_on_the_next_one() {
     let (container, calls) = listen(&process, "", "1");
     or_timeout(container.ready()).await;
     proxy.blackhole();
-    wait_until("the listener reports the outage", || !container.is_receiving()).await;
+    wait_until("the listener reports the outage", || container.status().connection_error.is_some()).await;
 
     // The old connections stay open and silent.
     proxy.resume_for_new_connections();
