@@ -10,3 +10,7 @@ mod endurance;
 mod order_service;
 #[cfg(unix)]
 mod other_brokers;
+#[cfg(unix)]
+mod postgres;
+#[cfg(unix)]
+mod process;

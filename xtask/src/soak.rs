@@ -31,7 +31,7 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
-    /// Number of faults to inject into the simulated cluster, and into the real one. The NATS and Kafka clusters
+    /// Number of faults to inject into the simulated cluster, and into the real one. NATS, Kafka and PostgreSQL
     /// each get a quarter as many. Use 0 to skip these tests, and that of the Helm chart.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
@@ -117,7 +117,9 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
 
         let faults = cluster_faults.div_ceil(4);
-        eprintln!("\n==> NATS and Kafka clusters, {faults} faults each, seed {first_seed}");
+        eprintln!(
+            "\n==> NATS and Kafka clusters and queues in PostgreSQL, {faults} faults each, seed {first_seed}"
+        );
         interop::install_nats(workspace)?;
         interop::install_kafka(workspace)?;
         let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", faults.to_string())];
@@ -128,6 +130,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             "--nocapture",
             "--test-threads=1",
             interop::OTHER_CLUSTERS_TESTS,
+            "postgres::three_instances_",
         ];
         workspace.cargo_test().args(test).envs(env).run()?;
         dist::test_chart(workspace)?;

@@ -20,7 +20,7 @@ use corriere_tests::random::{Random, env_u64};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::service::{INPUT, Item, OUTPUT, Process, deliveries};
+use self::service::{INPUT, Item, OUTPUT, deliveries, start_process};
 
 const NODES: usize = 3;
 const KEYS: usize = 12;
@@ -138,7 +138,7 @@ async fn run(mut cluster: Cluster, url: &str) {
     println!("CORRIERE_SEED={seed}");
     let (mut random, temporary) = (Random::new(seed), tempfile::tempdir().unwrap());
     let (directory, has_groups) = (temporary.path(), matches!(cluster, Cluster::Kafka(_)));
-    let mut processes = [(); NODES].map(|()| Process::start(url, directory));
+    let mut processes = [(); NODES].map(|()| start_process(url, directory));
     let template = JmsTemplate::builder(ConnectionFactory::from_url(url).unwrap()).build().unwrap();
     let (producers, mut tasks) = (Arc::new(Producers::default()), JoinSet::new());
     for key in 0..KEYS {
@@ -162,7 +162,7 @@ async fn run(mut cluster: Cluster, url: &str) {
         progress().await;
         match fault {
             Fault::KillLeader => cluster.set_running(leader, true),
-            Fault::KillProcess | Fault::RestartProcess => *process = Process::start(url, directory),
+            Fault::KillProcess | Fault::RestartProcess => *process = start_process(url, directory),
             Fault::PauseProcess => process.signal("CONT"),
             Fault::PauseLeader => cluster.set_paused(leader, false),
         }

@@ -4,49 +4,21 @@ use std::env;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use corriere::prelude::*;
-use corriere_tests::client_helpers::or_timeout;
-use corriere_tests::process::KillOnDrop;
+
+use crate::process::{Process, URL_VARIABLE};
 
 pub(super) const INPUT: &str = "faults.input";
 pub(super) const OUTPUT: &str = "faults.output";
-const URL_VARIABLE: &str = "OTHER_BROKERS_URL";
 
 /// A key, and the number of the message within its key.
 pub(super) type Item = (usize, u64);
 
-/// Dropping the process kills it with SIGKILL.
-pub(super) struct Process(KillOnDrop);
-
-impl Process {
-    /// Starts a process that appends each delivery to the file in `directory` that has the name of its queue.
-    pub(super) fn start(url: &str, directory: &Path) -> Self {
-        let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "other_brokers::service::child", "--ignored", "--nocapture"]);
-        command.env(URL_VARIABLE, url).current_dir(directory).stdin(Stdio::piped()).stdout(Stdio::null());
-        Self(KillOnDrop(command.spawn().unwrap()))
-    }
-
-    pub(super) fn signal(&mut self, name: &str) {
-        assert_eq!(self.0.0.try_wait().unwrap(), None, "the process has exited by itself");
-        let script = format!("kill -s {name} {}", self.0.0.id());
-        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
-    }
-
-    pub(super) async fn stop(&mut self) {
-        let child = &mut self.0.0;
-        drop(child.stdin.take());
-        or_timeout(async {
-            while child.try_wait().unwrap().is_none() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
-        assert!(child.wait().unwrap().success());
-    }
+/// Starts a process that appends each delivery to the file in `directory` that has the name of its queue.
+pub(super) fn start_process(url: &str, directory: &Path) -> Process {
+    Process::start("other_brokers::service::child", url, directory)
 }
 
 /// Returns the deliveries of all processes from `queue`, in the order in which their handlers started.
