@@ -10,6 +10,7 @@ use serde::Deserialize;
 pub(crate) const THROUGHPUT: &str = "msgs_per_s";
 /// The words that mark a command as a measurement of another broker or client.
 const PEERS: &[&str] = &[
+    "--peer",
     "activemq",
     "kafka",
     "kafka-backlog",

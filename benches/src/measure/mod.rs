@@ -5,6 +5,7 @@ mod broker;
 mod cluster;
 mod framework;
 mod instructions;
+mod job_queue;
 mod load;
 mod mqtt;
 mod nats;
@@ -76,6 +77,8 @@ pub(crate) enum Workload {
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
     Outbox(Shape),
+    /// Measure the queues in PostgreSQL, or another job queue.
+    JobQueue(job_queue::Options),
     /// Measure the steps of a saga on PostgreSQL.
     Saga(saga::Steps),
     /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
@@ -158,6 +161,7 @@ impl Workload {
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
+            Self::JobQueue(options) => job_queue::measure(&options).await,
             Self::Saga(steps) => saga::measure(&steps, directory).await,
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,

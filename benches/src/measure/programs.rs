@@ -14,6 +14,8 @@ use crate::process::{Background, run};
 
 /// The environment variable that names a program to run instead of the `dist` build of the server.
 pub(crate) const SERVER_VARIABLE: &str = "BENCH_SERVER";
+/// The environment variable that names a build of the program in `peers/postgres`.
+const POSTGRES_PEERS_VARIABLE: &str = "BENCH_POSTGRES_PEERS";
 /// The directory of the benchmark programs for third-party clients, relative to the workspace root.
 const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -195,6 +197,17 @@ pub(super) fn rust_peer(name: &str) -> Result<Command> {
     let mut command = Command::new("cargo");
     command.args(["run", "--quiet", "--release", "--locked", "--bin", name, "--"]);
     command.current_dir(Path::new(PEERS).join("rust")).env("CARGO_TARGET_DIR", built("peers")?);
+    Ok(command)
+}
+
+/// Returns a command that builds and runs the benchmark program for the other job queues in PostgreSQL.
+pub(super) fn postgres_peers() -> Result<Command> {
+    if let Some(program) = std::env::var_os(POSTGRES_PEERS_VARIABLE) {
+        return Ok(Command::new(program));
+    }
+    let mut command = Command::new("cargo");
+    command.args(["run", "--quiet", "--release", "--locked", "--"]).env("SQLX_OFFLINE", "true");
+    command.current_dir(Path::new(PEERS).join("postgres")).env("CARGO_TARGET_DIR", built("peers")?);
     Ok(command)
 }
 

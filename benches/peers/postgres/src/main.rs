@@ -1,0 +1,44 @@
+//! Runs one scenario on another job queue in PostgreSQL, and prints its result as JSON. `corriere-bench job-queue` starts it.
+
+mod floor;
+mod graphile;
+mod river;
+#[path = "../../../src/measure/job_queue/scenarios.rs"]
+mod scenarios;
+
+use ::sqlx;
+use anyhow::Result;
+use clap::{Parser, ValueEnum};
+use sqlx::postgres::PgPoolOptions;
+
+use self::scenarios::{Scenario, measure};
+
+const WORKER_CONNECTIONS: u32 = 26;
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Peer {
+    Graphile,
+    River,
+    Floor,
+}
+
+#[derive(Parser)]
+struct Arguments {
+    peer: Peer,
+    scenario: Scenario,
+    url: String,
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let Arguments { peer, scenario, url } = Arguments::parse();
+    let pool = PgPoolOptions::new().max_connections(WORKER_CONNECTIONS).connect(&url).await?;
+    let result = match peer {
+        Peer::Graphile => measure(graphile::Graphile::new(pool, scenario).await?, scenario, &url).await,
+        Peer::River => measure(river::River::new(pool).await?, scenario, &url).await,
+        Peer::Floor => measure(floor::Floor::new(pool).await?, scenario, &url).await,
+    };
+    println!("{}", result?);
+    // The database is discarded, so the workers need no orderly stop.
+    std::process::exit(0)
+}

@@ -1,0 +1,88 @@
+//! Compares the queues in PostgreSQL with other job queues. Corriere has its default settings, except for the concurrency.
+
+mod scenarios;
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use corriere::prelude::*;
+use corriere::sql::sqlx::{self, PgPool, Postgres, Transaction};
+use futures_util::future::try_join_all;
+use serde_json::Value;
+
+use self::scenarios::{Order, Scenario, WORKERS};
+use super::programs::postgres_peers;
+use crate::databases::Database;
+use crate::process::run_for_json;
+
+const ORDERS: &str = "orders";
+/// With these, the idle application has ten listeners.
+const IDLE_QUEUES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    scenario: Scenario,
+    /// Measure this queue of `benches/peers/postgres` instead of Corriere.
+    #[arg(long, value_parser = ["graphile", "river", "floor"])]
+    peer: Option<String>,
+}
+
+#[jms_listener(queue = "orders", id = "orders")]
+async fn on_order(order: Order) {
+    scenarios::handle(&order);
+}
+
+struct Corriere {
+    app: Application,
+    template: JmsTemplate,
+    has_groups: bool,
+}
+
+impl scenarios::Queue for Corriere {
+    const UNFINISHED: &'static str = "SELECT count(*) FROM corriere.queue_messages";
+
+    async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
+        self.template.to(ORDERS).convert_and_send_in(transaction, &order).await?;
+        Ok(())
+    }
+
+    async fn fill(&self, _pool: &PgPool, orders: Vec<Order>) -> Result<()> {
+        let mut sends = Vec::new();
+        for order in &orders {
+            let mut send = self.template.to(ORDERS);
+            if self.has_groups {
+                send = send.group(order.key.to_string());
+            }
+            sends.push(send.convert_and_send(order));
+        }
+        try_join_all(sends).await?;
+        Ok(())
+    }
+
+    async fn work(&self) -> Result<()> {
+        Ok(self.app.listener_registry().start(ORDERS).await?)
+    }
+}
+
+pub(super) async fn measure(options: &Options) -> Result<Value> {
+    let (database, scenario) = (Database::postgres(), options.scenario);
+    database.execute("corriere", "CREATE EXTENSION pg_stat_statements");
+    let url = database.url();
+    if let Some(peer) = &options.peer {
+        let scenario = scenario.to_possible_value().context("the scenario has no name")?;
+        return run_for_json(postgres_peers()?.args([peer.as_str(), scenario.get_name(), &url]));
+    }
+    let mut listeners = vec![on_order::DEF];
+    if scenario == Scenario::Idle {
+        listeners.extend(IDLE_QUEUES.map(|name| ListenerDef::new(name, async |_: Order| {}).queue(name)));
+    }
+    let app = Application::builder()
+        .listeners(listeners)
+        .set("connection_factories.default.url", url.as_str())
+        .set("data_sources.db.url", url.as_str())
+        .set("listeners.orders.concurrency", WORKERS.to_string())
+        .set("listeners.orders.auto_start", false)
+        .start()
+        .await?;
+    let queue = Corriere { template: app.template()?, app, has_groups: scenario == Scenario::Keyed };
+    scenarios::measure(queue, scenario, &url).await
+}

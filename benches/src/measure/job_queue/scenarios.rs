@@ -1,0 +1,266 @@
+//! The scenarios for job queues in PostgreSQL. The peers' program includes this module with `#[path]`, so that every queue
+//! gets the same jobs, checks and clock.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until};
+
+use super::sqlx::postgres::PgPoolOptions;
+use super::sqlx::{self, PgPool, Postgres, Transaction};
+
+pub(super) const WORKERS: usize = 24;
+const PAYLOAD_BYTES: usize = 300;
+const KEYS: u64 = 1_000;
+const PRODUCERS: u32 = 16;
+const PRODUCE_TIME: Duration = Duration::from_secs(4);
+const LATENCY_JOBS: usize = 200;
+const LATENCY_JOBS_PER_SECOND: f64 = 20.0;
+const IDLE_TIME: Duration = Duration::from_secs(15);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
+
+static CREATED: AtomicU64 = AtomicU64::new(0);
+static TALLY: LazyLock<Mutex<Tally>> = LazyLock::new(Mutex::default);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Scenario {
+    /// Drain 30,000 waiting jobs.
+    Drain,
+    /// Commit one job for each transaction from 16 producers, while the workers run.
+    Produce,
+    /// Drain 20,000 jobs that take turns over 1,000 keys, each key in order.
+    Keyed,
+    /// Time each job from just before its `COMMIT` until its handler starts, at 20 jobs a second.
+    Latency,
+    /// Count the statements of workers that have nothing to do.
+    Idle,
+}
+
+pub(super) trait Queue: Send + Sync + 'static {
+    /// Counts the jobs whose completion is not committed yet.
+    const UNFINISHED: &'static str;
+
+    /// Enqueues one job in the application's transaction.
+    fn enqueue(
+        &self,
+        transaction: &mut Transaction<'static, Postgres>,
+        order: Order,
+    ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Enqueues a part of a backlog, which has one job of each key.
+    fn fill(&self, pool: &PgPool, orders: Vec<Order>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Runs the workers until the process ends.
+    fn work(&self) -> impl Future<Output = Result<()>> + Send;
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Order {
+    id: u64,
+    pub(super) key: u64,
+    quantity: u32,
+    price: f64,
+    note: String,
+}
+
+impl Order {
+    /// Ids and keys have a fixed number of digits, so every order has the same size.
+    const FIRST_ID: u64 = 1_000_000;
+    const NOTE_BYTES: usize =
+        PAYLOAD_BYTES - r#"{"id":1000000,"key":1000,"quantity":37,"price":12.5,"note":""}"#.len();
+
+    fn next() -> Self {
+        let id = Self::FIRST_ID + CREATED.fetch_add(1, Ordering::Relaxed);
+        Self { id, key: KEYS + id % KEYS, quantity: 37, price: 12.5, note: "x".repeat(Self::NOTE_BYTES) }
+    }
+
+    fn is_intact(&self) -> bool {
+        (self.key, self.quantity, self.price, self.note.len())
+            == (KEYS + self.id % KEYS, 37, 12.5, Self::NOTE_BYTES)
+    }
+}
+
+/// What the handler has seen.
+#[derive(Default)]
+struct Tally {
+    handled_at: HashMap<u64, Instant>,
+    newest_of_key: HashMap<u64, u64>,
+    duplicates: u64,
+    damaged: u64,
+    out_of_order: u64,
+}
+
+fn tally() -> MutexGuard<'static, Tally> {
+    TALLY.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The handler of every queue. It only verifies and counts.
+pub(super) fn handle(order: &Order) {
+    let (now, mut tally) = (Instant::now(), tally());
+    tally.damaged += u64::from(!order.is_intact());
+    tally.duplicates += u64::from(tally.handled_at.insert(order.id, now).is_some());
+    let previous = tally.newest_of_key.insert(order.key, order.id);
+    tally.out_of_order += u64::from(previous > Some(order.id));
+}
+
+/// Runs a scenario on the database at `url`, which has the extension `pg_stat_statements`. Call it once in a process.
+pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -> Result<Value> {
+    let connections = if scenario == Scenario::Produce { PRODUCERS } else { 1 };
+    let pool =
+        PgPoolOptions::new().min_connections(connections).max_connections(connections).connect(url).await?;
+    let bench = Bench { queue: Arc::new(queue), pool };
+    let result = match scenario {
+        Scenario::Drain => bench.drain(30_000).await?,
+        Scenario::Keyed => bench.drain(20_000).await?,
+        Scenario::Produce => bench.produce().await?,
+        Scenario::Latency => bench.latency().await?,
+        Scenario::Idle => bench.idle().await?,
+    };
+    let Tally { duplicates, damaged, out_of_order, .. } = *tally();
+    ensure!(duplicates + damaged == 0, "{duplicates} jobs were handled twice, and {damaged} were damaged");
+    ensure!(scenario != Scenario::Keyed || out_of_order == 0, "{out_of_order} jobs were out of order");
+    Ok(result)
+}
+
+struct Bench<Q> {
+    queue: Arc<Q>,
+    /// The application's connections. The workers have their own.
+    pool: PgPool,
+}
+
+/// The server's counters.
+struct Counters {
+    statements: f64,
+    wal_bytes: f64,
+}
+
+impl<Q: Queue> Bench<Q> {
+    fn start_workers(&self) {
+        let queue = Arc::clone(&self.queue);
+        tokio::spawn(async move {
+            if let Err(error) = queue.work().await {
+                eprintln!("the workers have ended: {error:#}");
+            }
+        });
+    }
+
+    async fn counters(&self) -> Result<Counters> {
+        let query = "SELECT coalesce(sum(calls), 0)::float8, (pg_current_wal_insert_lsn() - '0/0')::float8 \
+                     FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
+        let (statements, wal_bytes) = sqlx::query_as(query).fetch_one(&self.pool).await?;
+        Ok(Counters { statements, wal_bytes })
+    }
+
+    /// Waits until the database shows every job as finished, and returns their number.
+    async fn finish(&self) -> Result<u64> {
+        let (start, created) = (Instant::now(), CREATED.load(Ordering::Relaxed));
+        let is_handled = || tally().handled_at.len() as u64 == created;
+        while !is_handled() || sqlx::query_scalar::<_, i64>(Q::UNFINISHED).fetch_one(&self.pool).await? > 0 {
+            ensure!(
+                start.elapsed() < TIME_LIMIT,
+                "{} of {created} jobs were handled",
+                tally().handled_at.len()
+            );
+            sleep(Duration::from_millis(3)).await;
+        }
+        Ok(created)
+    }
+
+    /// Waits for the jobs, and describes the time since `start`.
+    async fn throughput(&self, start: Instant, before: Counters) -> Result<Value> {
+        let jobs = self.finish().await?;
+        let (seconds, after) = (start.elapsed().as_secs_f64(), self.counters().await?);
+        Ok(json!({
+            "messages": jobs,
+            "msgs_per_s": (jobs as f64 / seconds).round(),
+            "statements_per_msg": round((after.statements - before.statements) / jobs as f64),
+            "wal_bytes_per_msg": ((after.wal_bytes - before.wal_bytes) / jobs as f64).round(),
+        }))
+    }
+
+    async fn drain(&self, jobs: u64) -> Result<Value> {
+        for _ in 0..jobs / KEYS {
+            self.queue.fill(&self.pool, (0..KEYS).map(|_| Order::next()).collect()).await?;
+        }
+        sqlx::query("ANALYZE").execute(&self.pool).await?;
+        let (before, start) = (self.counters().await?, Instant::now());
+        self.start_workers();
+        self.throughput(start, before).await
+    }
+
+    async fn produce(&self) -> Result<Value> {
+        self.start_workers();
+        sleep(Duration::from_millis(300)).await;
+        let (before, start, mut producers) = (self.counters().await?, Instant::now(), JoinSet::new());
+        for _ in 0..PRODUCERS {
+            let (queue, pool) = (Arc::clone(&self.queue), self.pool.clone());
+            producers.spawn(async move {
+                while start.elapsed() < PRODUCE_TIME {
+                    let mut transaction = pool.begin().await?;
+                    queue.enqueue(&mut transaction, Order::next()).await?;
+                    transaction.commit().await?;
+                }
+                anyhow::Ok(())
+            });
+        }
+        producers.join_all().await.into_iter().collect::<Result<()>>()?;
+        self.throughput(start, before).await
+    }
+
+    /// The gaps between the jobs are random, so that they do not fall into step with a queue's timer.
+    async fn latency(&self) -> Result<Value> {
+        const WARM_UP_JOBS: usize = 20;
+        self.start_workers();
+        let (mut gaps, mut due, mut commits) = (Gaps(1), tokio::time::Instant::now(), Vec::new());
+        for _ in 0..WARM_UP_JOBS + LATENCY_JOBS {
+            due += gaps.next();
+            sleep_until(due).await;
+            let (order, mut transaction) = (Order::next(), self.pool.begin().await?);
+            let id = order.id;
+            self.queue.enqueue(&mut transaction, order).await?;
+            commits.push((id, Instant::now()));
+            transaction.commit().await?;
+        }
+        self.finish().await?;
+        let mut times = Vec::new();
+        for (id, committed) in &commits[WARM_UP_JOBS..] {
+            times.push(
+                tally().handled_at.get(id).context("a job was not handled")?.duration_since(*committed),
+            );
+        }
+        times.sort_unstable();
+        let percentile = |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;
+        Ok(json!({ "messages": LATENCY_JOBS, "p50_us": percentile(50), "p99_us": percentile(99) }))
+    }
+
+    /// `BEGIN` and `COMMIT` count as statements too.
+    async fn idle(&self) -> Result<Value> {
+        self.start_workers();
+        sleep(Duration::from_secs(3)).await;
+        let before = self.counters().await?;
+        sleep(IDLE_TIME).await;
+        let statements = self.counters().await?.statements - before.statements;
+        Ok(json!({ "statements_per_s": round(statements / IDLE_TIME.as_secs_f64()) }))
+    }
+}
+
+/// Exponential gaps between jobs, the same for the same seed.
+struct Gaps(u64);
+
+impl Gaps {
+    fn next(&mut self) -> Duration {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let uniform = (self.0 >> 11) as f64 / (1_u64 << 53) as f64;
+        Duration::from_secs_f64(-(1.0 - uniform).ln() / LATENCY_JOBS_PER_SECOND)
+    }
+}
+
+fn round(number: f64) -> f64 {
+    (number * 1_000.0).round() / 1_000.0
+}
