@@ -45,6 +45,9 @@ mod providers {}
 #[doc = include_str!("../../docs/guide/writing-a-provider.md")]
 mod writing_a_provider {}
 
+#[doc = include_str!("../../docs/guide/postgresql-operations.md")]
+mod postgresql_operations {}
+
 #[doc = include_str!("../../docs/guide/nats.md")]
 mod nats {}
 
