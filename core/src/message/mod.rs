@@ -447,7 +447,6 @@ impl Message {
     /// Returns the estimated memory usage in bytes, in constant time.
     #[must_use]
     #[inline]
-    #[inline]
     pub fn size(&self) -> usize {
         /// Estimated fixed overhead per message: the `Message` struct and its header strings.
         const OVERHEAD_BYTES: usize = 256;

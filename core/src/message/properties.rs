@@ -33,7 +33,6 @@ impl Properties {
     /// Returns the value of a property without converting it.
     #[must_use]
     #[inline]
-    #[inline]
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.0.get(name)
     }
