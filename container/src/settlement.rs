@@ -113,8 +113,10 @@ pub struct Setup {
     pub prefetch: Option<u32>,
     /// Whether `jms.sendAcksAsync` is `false`.
     pub waits_for_acks: bool,
-    /// Whether the listener has given up the order of its ungrouped messages.
+    /// Whether the listener itself has set `non_blocking`, and so has given up the order of its ungrouped outputs.
     pub is_non_blocking: bool,
+    /// Whether ungrouped messages wait behind an ungrouped one that is retried.
+    pub orders_ungrouped: bool,
     /// Whether a rejected commit has no effect. If not, as on RabbitMQ, retrying a run would duplicate sends.
     pub has_atomic_commits: bool,
     /// Whether the provider keeps the order of sends that are not confirmed yet.
@@ -143,8 +145,8 @@ pub struct Arrival {
     pub is_redelivered: bool,
     /// Whether one more counted failure dead-letters the first message.
     pub is_last_attempt: bool,
-    /// Whether the first message has a group.
-    pub is_grouped: bool,
+    /// A hash of the first message's group or binary key, if it has one.
+    pub group: Option<u64>,
 }
 
 /// How a handler has returned.
@@ -333,7 +335,7 @@ struct Decision {
     step: Step,
     /// The report if that step succeeds.
     report: Report,
-    /// Whether the later messages must follow this one back to the broker.
+    /// Whether the later messages of its group must follow this one back to the broker.
     holds_back: bool,
 }
 
@@ -876,9 +878,9 @@ impl<M, O> Machine<M, O> {
         rejection.what != Rejected::Commit || !self.is_transacted() || (is_rolled_back && rejection.is_held)
     }
 
-    /// Returns whether the later messages must follow `entry` if it is redelivered.
+    /// Returns whether the later messages of its group must follow `entry` if it is redelivered.
     fn keeps_order(&self, entry: &Entry<M, O>) -> bool {
-        self.setup.has_atomic_commits && (entry.arrival.is_grouped || !self.setup.is_non_blocking)
+        entry.arrival.group.is_some() || self.setup.orders_ungrouped
     }
 
     /// Ends [`Step::Resolve`].
@@ -888,7 +890,8 @@ impl<M, O> Machine<M, O> {
         }
         let oldest = &self.window[0];
         // A redelivery would needlessly repeat the handlers of the finished messages behind this one.
-        let has_work_to_keep = self.keeps_order(oldest)
+        let has_work_to_keep = self.setup.has_atomic_commits
+            && (self.keeps_order(oldest) || !self.setup.is_non_blocking)
             && !resolution.is_suspended
             && self.window.get(1).is_some_and(|next| !next.is_current());
         if let Stage::Failed(Some(rejection)) = &oldest.stage
@@ -973,7 +976,12 @@ impl<M, O> Machine<M, O> {
             }
             self.break_session(error, 1);
         } else if holds_back {
-            self.window.iter_mut().skip(1).for_each(Entry::overtake);
+            let group = self.window[0].arrival.group;
+            // Without atomic commits, the outputs of a later message may already have taken effect.
+            let must_follow = |entry: &&mut Entry<M, O>| {
+                entry.arrival.group == group && !matches!(entry.stage, Stage::Accepted)
+            };
+            self.window.iter_mut().skip(1).filter(must_follow).for_each(Entry::overtake);
         }
         if let Report::Failed(failure) = &mut report
             && self.is_broken()

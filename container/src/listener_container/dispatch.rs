@@ -3,12 +3,14 @@
 //! Panics in user code are caught. User code includes the handler, the observer, and the `Display` and `Drop`
 //! implementations of handler errors.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use corriere_core::Delivery;
 use corriere_core::client::Output;
+use corriere_core::message::BINARY_KEY;
+use corriere_core::{Delivery, Message, Value};
 use tracing::{Instrument, Span};
 
 use super::chain::Chain;
@@ -54,7 +56,7 @@ pub(super) fn admit(
         bytes: delivery.size(),
         is_redelivered: deliveries.iter().any(|delivery| delivery.headers().redelivered()),
         is_last_attempt: delivery.is_last_attempt(),
-        is_grouped: delivery.group_id().is_some(),
+        group: group_of(&delivery),
     };
     let span = span::start(shared.listener.id, &shared.settings, deliveries);
     let (started_at, thread) = (Instant::now(), shared.listener.blocking.then(Arc::default));
@@ -68,8 +70,20 @@ pub(super) fn admit(
         transaction: None,
     };
     settler.begin(job, arrival);
-    let Arrival { is_grouped, is_redelivered, .. } = arrival;
+    let (is_grouped, is_redelivered) = (delivery.group_id().is_some(), arrival.is_redelivered);
     Admitted { delivery, batch, started_at, is_grouped, is_redelivered, span, thread }
+}
+
+/// Returns a hash of the message's group or binary key. A collision only makes a handler run again needlessly.
+#[inline]
+fn group_of(message: &Message) -> Option<u64> {
+    let key: &[u8] = match (message.group_id(), message.properties().get(BINARY_KEY)) {
+        (Some(group), _) => group.as_bytes(),
+        (None, Some(Value::Bytes(key))) => key,
+        (None, Some(_)) => &[],
+        (None, None) => return None,
+    };
+    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
 }
 
 /// Calls the handler, and returns when the worker is free for the next message. Returns whether the worker should

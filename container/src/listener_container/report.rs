@@ -124,7 +124,7 @@ pub(super) fn await_redelivery(shared: &Arc<Shared>, worker: u64, delivery: &Del
 }
 
 /// Returns whether a redelivery delay ends when its consumer closes, as on ActiveMQ. Our broker keeps delays itself,
-/// and the providers without atomic transactions keep them for all workers together.
+/// and the provider kit keeps them for all workers together.
 pub(super) fn delay_ends_with_consumer(shared: &Shared, delivery: &Delivery) -> bool {
     !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery)
         && shared.settings.factory.provider().is_ok_and(|it| !it.keeps_redelivery_delays())

@@ -14,6 +14,7 @@ use std::time::Duration;
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{Capability, Cause};
+use corriere_core::redelivery::RetryScope;
 use corriere_core::{Clock, Delivery, Error, Session};
 use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
@@ -442,6 +443,7 @@ fn deliveries(machine: &WorkerMachine, position: usize, len: usize) -> impl Iter
 fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
     let Shared { listener, settings, .. } = shared;
     let provider = settings.factory.provider().ok();
+    let redelivery = settings.redelivery();
     let remedy = if !settings.can_release_prefetch() {
         None
     } else if session.session().connection().capabilities().has(Capability::BrokerRedelivery) {
@@ -456,6 +458,8 @@ fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
         prefetch: settings.prefetch,
         waits_for_acks: session.waits_for_acks(),
         is_non_blocking: settings.options.redelivery.non_blocking == Some(true),
+        orders_ungrouped: redelivery.scope == RetryScope::GroupOrConsumer
+            && redelivery.non_blocking != Some(true),
         has_atomic_commits: provider.as_ref().is_some_and(|it| it.has_atomic_transactions()),
         can_pipeline_outputs: provider.as_ref().is_some_and(|it| it.can_pipeline_outputs()),
         remedy,

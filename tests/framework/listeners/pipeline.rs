@@ -222,6 +222,28 @@ async fn outputs_keep_their_order_after_a_rejected_send() {
 }
 
 #[tokio::test]
+async fn rejected_send_repeats_only_the_handlers_of_its_own_group() {
+    for mode in MODES {
+        let fixture = fixture_with(&[]).await;
+        for text in ["a1", "b1", "a2", "b2", "a3"] {
+            let mut message = json(text);
+            message.set_property(corriere_core::message::GROUP_ID, &text[..1]).unwrap();
+            fixture.send_message("in", &message).await;
+        }
+        reject(Some("b1"));
+        let _container = start(&fixture, forward::DEF, mode).await;
+        fixture.reports.wait_for(4).await;
+        assert_eq!(outputs(&fixture).await, ["a1", "a2", "a3"], "{mode:?}");
+
+        reject(None);
+        fixture.clock.advance(secs(2));
+        fixture.wait_until_empty("in").await;
+        assert_eq!(outputs(&fixture).await, ["b1", "b2"], "{mode:?}");
+        assert_eq!(fixture.log.all(), ["a1", "b1", "a2", "b2", "a3", "b1*", "b2*"], "{mode:?}");
+    }
+}
+
+#[tokio::test]
 async fn rejected_send_costs_only_its_own_input_an_attempt() {
     for mode in MODES {
         let fixture = fixture_with(&["a", "b", "c", "d", "e"]).await;

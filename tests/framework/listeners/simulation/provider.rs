@@ -101,7 +101,7 @@ impl<'a> Provider<'a> {
             if due <= self.now {
                 return Some(number);
             }
-            if group.is_some() || !self.scenario.setup.is_non_blocking {
+            if group.is_some() || self.scenario.setup.orders_ungrouped {
                 waiting_groups.push(group);
             }
         }

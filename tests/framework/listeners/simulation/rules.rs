@@ -88,7 +88,7 @@ impl Judge<'_> {
             }
             Event::Reported { call, outcome } => self.on_reported(*call, *outcome)?,
             Event::Idled => return Err("settlement waits for the next handler".to_owned()),
-            Event::Fault(Fault::LostConnection | Fault::GaveUp) => self.disturb(),
+            Event::Fault(Fault::LostConnection | Fault::GaveUp) => self.disturb(|_| true),
             Event::SessionEnded => self.window.clear(),
             Event::Stuck => return Err("the listener is stuck".to_owned()),
             Event::Step { .. } | Event::Fault(_) => {}
@@ -96,9 +96,11 @@ impl Judge<'_> {
         Ok(())
     }
 
-    fn disturb(&mut self) {
+    /// Allows the calls in the window to run again, if their group `is_affected`.
+    fn disturb(&mut self, is_affected: impl Fn(Option<u64>) -> bool) {
         for call in &self.window {
-            self.calls[*call].is_disturbed = true;
+            let call = &mut self.calls[*call];
+            call.is_disturbed |= is_affected(self.scenario.scripts[call.messages[0]].group);
         }
     }
 
@@ -182,7 +184,9 @@ impl Judge<'_> {
 
     /// Only a message's own failure costs it an attempt, and a batch's failure is nobody's.
     fn on_returned(&mut self, message: usize, is_counted: bool) -> Verdict {
-        self.disturb();
+        let (group, orders_ungrouped) =
+            (self.scenario.scripts[message].group, self.scenario.setup.orders_ungrouped);
+        self.disturb(|other| other == group && (group.is_some() || orders_ungrouped));
         let call = self.messages[message].call.take().map(|call| &self.calls[call]);
         let is_own = call.is_some_and(|call| call.is_at_fault() && call.messages.len() == 1);
         // Back pressure on the message's own output flags nothing, because the broker has seen no effect.
@@ -225,7 +229,7 @@ impl Judge<'_> {
         let group = scripts[message].group;
         // Without atomic commits, a rejected output can be overtaken by one that is already under way.
         let is_exempt = !setup.has_atomic_commits && (setup.can_pipeline_outputs || setup.is_non_blocking);
-        let has_order = !is_exempt && (group.is_some() || !setup.is_non_blocking);
+        let has_order = !is_exempt && (group.is_some() || setup.orders_ungrouped);
         let earlier = self.messages[..message].iter().enumerate();
         earlier.filter(move |(earlier, _)| has_order && scripts[*earlier].group == group)
     }

@@ -73,13 +73,15 @@ impl Scenario {
         let prefetch = *random.pick(&[1, 4, 100, 100, 100, 100]);
         let remedies = [None, Some(Remedy::CloseConsumer), Some(Remedy::GiveUp(Duration::from_secs(1)))];
         let has_atomic_commits = !random.one_in(4);
+        let is_non_blocking = random.one_in(4);
         let setup = Setup {
             listener: "simulated",
             mode: if !is_batch && random.one_in(15) { AckMode::Manual } else { *random.pick(&modes) },
             is_batch,
             prefetch: Some(prefetch),
             waits_for_acks: random.one_in(15),
-            is_non_blocking: random.one_in(4),
+            is_non_blocking,
+            orders_ungrouped: !is_non_blocking && !random.one_in(4),
             has_atomic_commits,
             can_pipeline_outputs: has_atomic_commits || random.one_in(2),
             remedy: *random.pick(&remedies),

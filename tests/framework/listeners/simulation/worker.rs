@@ -261,7 +261,7 @@ impl Worker<'_> {
             bytes: MESSAGE_BYTES,
             is_redelivered: first.is_redelivered,
             is_last_attempt: first.is_last_attempt,
-            is_grouped: script.group.is_some(),
+            group: script.group,
         };
         let job = Job {
             call,
