@@ -6,7 +6,7 @@ use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::message::{MapBody, StreamBody};
 use corriere_core::{Body, DeliveryMode, Message, Priority, SendOptions, Value};
 
-use crate::peer::{Peer, next, or_timeout};
+use crate::peer::{Kind, Peer, next, or_timeout};
 
 over_each_peer! {
     all_body_and_property_types_round_trip,

@@ -5,8 +5,8 @@ use corriere_core::Error;
 use corriere_core::provider::Command;
 
 use crate::peer::{
-    IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries, send_text,
-    wait_until,
+    IMMEDIATE_REDELIVERY, Kind, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries,
+    send_text, wait_until,
 };
 
 over_each_peer! {

@@ -5,7 +5,7 @@ use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::message::FromValue;
 use corriere_core::{Message, MessageError, SendOptions, Value};
 
-use crate::peer::{Peer, next, or_timeout};
+use crate::peer::{Kind, Peer, next, or_timeout};
 
 over_each_peer! {
     valid_property_names_round_trip_and_invalid_names_are_rejected

@@ -7,7 +7,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Consumer, ConsumerOptions, Destination, Error, Message, SendOptions, Session};
 
-use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
+use crate::peer::{Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
 
 over_each_peer! {
     feature_demos_print_the_expected_output
