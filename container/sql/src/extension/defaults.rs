@@ -45,10 +45,14 @@ fn add_queues(draft: &mut Draft<'_>) {
         || draft.document.contains(&["connection_factories"]);
     match only_postgres_source(&configuration) {
         _ if draft.is_test => {}
-        Some(table) if !has_broker => match queue_factory(table) {
-            Ok(factory) => draft.factories.push(("default".to_owned(), factory)),
-            Err(error) => draft.problems.push(error),
-        },
+        Some(table) if !has_broker => {
+            let factory = queue_factory(table).or_else(|error| {
+                draft.problems.push(error);
+                // Without a factory, the application would get a broker, and errors about that.
+                ConnectionFactory::from_url(&table.url.value.0)
+            });
+            draft.factories.extend(factory.map(|factory| ("default".to_owned(), factory)));
+        }
         _ => {
             for schema in configuration.data_sources.values().filter_map(|table| table.queue_schema.as_ref())
             {

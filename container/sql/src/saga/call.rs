@@ -5,7 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::store::{Envelope, EventKind, Instance, SagaStore, Status, Step, timeout_message};
-use corriere_core::{DiscardReason, Message, SendOptions, Timestamp, dead_letter};
+use corriere_core::client::set_send_headers;
+use corriere_core::provider::ProviderError;
+use corriere_core::{
+    ConnectionId, Destination, DiscardReason, Message, MessageId, SendOptions, Timestamp, dead_letter,
+};
 use corriere_templates::JsonConverter;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
@@ -326,10 +330,8 @@ impl SagaCall {
         let queue = listener.timeout_queue(method).ok_or_else(|| refuse("its queue has an invalid name"))?;
         let mut message = timeout_message(json, invocation.message());
         let _span = listener.send_chain.run(&queue, &mut message)?;
-        dead_letter::remove_send_instructions(&mut message);
-        message.headers_mut().destination = Some(queue.clone());
-        let connection = invocation.session().connection();
-        connection.factory().check_send(&message).map_err(|error| refuse(&error.to_string()))?;
+        check_timeout(invocation, &queue, message.clone(), due_at)
+            .map_err(|error| refuse(&error.to_string()))?;
         Ok(instance.set_timeout(method, &queue, due_at, message)?)
     }
 
@@ -352,6 +354,19 @@ fn canonical_key<S: SagaState>(key: &str) -> Result<String, ListenerError> {
         Err(_) => format!("a key that is not a `{}` of at most 255 bytes", std::any::type_name::<S::Key>()),
     };
     Err(ListenerError::dead_letter(format!("the message has {problem} for saga `{}`", S::NAME)))
+}
+
+/// Fails if the broker would reject `message` once it is due.
+fn check_timeout(
+    invocation: &Invocation,
+    queue: &Destination,
+    mut message: Message,
+    due_at: Timestamp,
+) -> Result<(), ProviderError> {
+    dead_letter::remove_send_instructions(&mut message);
+    let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+    set_send_headers(&mut message, queue, &id, &SendOptions::default(), due_at);
+    invocation.session().connection().factory().check_send(&message)
 }
 
 fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
