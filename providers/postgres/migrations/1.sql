@@ -185,6 +185,10 @@ END $$;
 -- `queue_drop_replaced` catches the others before they are delivered.
 CREATE FUNCTION corriere.queue_replace(p_key bytea) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
+    -- At a higher level, a claim since the snapshot would abort the application's transaction.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RETURN false;
+    END IF;
     DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
         SELECT id FROM corriere.queue_messages
         WHERE replace_key = p_key AND consumer IS NULL AND (group_key IS NULL OR job_id IS NOT NULL)
@@ -193,15 +197,17 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- Deletes those of the given messages for which a later one has the same key, and returns their groups.
+-- Deletes those of the given messages for which a later one with the same key is waiting, and returns their groups. One
+-- that is claimed replaces nothing: its handler may have started before the earlier message was committed.
 CREATE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_groups bigint[];
 BEGIN
     WITH dropped AS (
         DELETE FROM corriere.queue_messages AS message
-        WHERE id = ANY (p_ids)
-            AND id + 0 < (SELECT max(id + 0) FROM corriere.queue_messages WHERE replace_key = message.replace_key)
+        WHERE id = ANY (p_ids) AND id + 0 < (
+            SELECT max(id + 0) FROM corriere.queue_messages WHERE replace_key = message.replace_key AND consumer IS NULL
+        )
         RETURNING group_key
     )
     SELECT coalesce(array_agg(group_key), '{}') INTO v_groups FROM dropped;
@@ -282,7 +288,7 @@ END $$;
 
 -- Deletes what `queue_scheduled` selects, and returns the number of messages.
 CREATE FUNCTION corriere.queue_cancel(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
-RETURNS bigint LANGUAGE plpgsql AS $$
+RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_count bigint;
 BEGIN
@@ -669,7 +675,7 @@ BEGIN
 END $$;
 
 -- Deletes every message of a queue, and returns their number.
-CREATE FUNCTION corriere.queue_purge(p_queue text) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE FUNCTION corriere.queue_purge(p_queue text) RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_count bigint;
 BEGIN

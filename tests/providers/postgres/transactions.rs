@@ -128,6 +128,30 @@ async fn concurrent_sends_with_one_key_do_not_wait_for_each_other_and_are_delive
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn running_job_neither_replaces_nor_aborts_a_transaction_that_commits_later() {
+    let peer = Schema("late_key").process("");
+    let (queues, mut late, mut early, mut repeatable) =
+        (queues(&peer).await, begin().await, begin().await, begin().await);
+    let keyed = |text| {
+        let mut message = message(text);
+        message.set_property(REPLACE_KEY, "reindex").unwrap();
+        message
+    };
+    insert(&queues, &mut late, keyed("late")).await;
+    insert(&queues, &mut early, keyed("early")).await;
+    early.execute("COMMIT").await.unwrap();
+    repeatable.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+    let consumer = consumer(&peer, 0).await;
+    assert_eq!(DeliverySummary::of(&next(&consumer).await), first("early"));
+
+    insert(&queues, &mut repeatable, keyed("rolled_back")).await;
+    repeatable.execute("ROLLBACK").await.unwrap();
+    late.execute("COMMIT").await.unwrap();
+    assert_eq!(DeliverySummary::of(&next(&consumer).await), first("late"));
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn delayed_messages_are_listed_and_cancelled_and_reach_a_later_subscriber() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let schema = Schema("delays");

@@ -77,7 +77,6 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
     }
     let app = Application::builder()
         .listeners(listeners)
-        .set("connection_factories.default.url", url.as_str())
         .set("data_sources.db.url", url.as_str())
         .set("listeners.orders.concurrency", WORKERS.to_string())
         .set("listeners.orders.auto_start", false)

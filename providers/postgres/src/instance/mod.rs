@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use sqlx::Row;
 use tokio::runtime::{Handle, Id};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tokio::time::Instant;
 
 use self::announcer::Announcements;
 pub(crate) use self::watch::Watch;
@@ -44,6 +45,7 @@ pub(crate) struct Instance {
     poll_requested: Notify,
     /// Signals that the session for `LISTEN` may be broken.
     outage: Notify,
+    last_outage: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -76,6 +78,7 @@ impl Instance {
             announcements: Mutex::default(),
             poll_requested: Notify::new(),
             outage: Notify::new(),
+            last_outage: Mutex::default(),
         });
         instances.push(Arc::downgrade(&instance));
         instance
@@ -204,6 +207,7 @@ impl Instance {
         self.database.close_idle();
         self.is_migrated.store(false, Ordering::Relaxed);
         self.final_id.store(0, Ordering::Release);
+        *self.last_outage.lock() = Some(Instant::now());
         self.outage.notify_waiters();
     }
 

@@ -161,14 +161,17 @@ impl Instance {
         }
         drop(watches);
 
-        if pause.is_zero() {
-            self.publish_due().await?;
-        }
+        let has_due_topics = pause.is_zero();
+        // After an outage, the other processes have not crashed. They get one lease to release their own messages.
+        let is_recovering = self.last_outage.lock().is_some_and(|at| at.elapsed() < self.settings().lease);
         let lapsed: Vec<i64> = row.try_get("lapsed")?;
-        if !lapsed.is_empty() {
+        if !lapsed.is_empty() && !is_recovering {
             tracing::debug!(?lapsed, "taking over from connections whose leases have lapsed");
             self.end_lapsed_clients(lapsed).await?;
             pause = pause.min(interval / 4);
+        }
+        if has_due_topics {
+            self.publish_due().await?;
         }
         if Instant::now() >= chores.measure_at {
             chores.measure_at = Instant::now() + MEASURE_INTERVAL;
