@@ -31,6 +31,8 @@ const MAX_CLAIM_MESSAGES: usize = 1_000;
 const MAX_GROUP_MESSAGES: usize = 32;
 /// The time until a delay is looked at again that is over, but whose row another transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest time for which a claim waits until it can take half of a consumer's window.
+const REFILL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct PostgresReceiver {
     instance: Arc<Instance>,
@@ -50,6 +52,10 @@ pub(crate) struct PostgresReceiver {
     has_more: bool,
     /// The end of the queue's next delay.
     next_due: Option<Instant>,
+    /// The most room that one consumer has had.
+    largest_room: usize,
+    /// The time from which even a small claim is worth an exchange.
+    refill_at: Instant,
 }
 
 /// What the next exchange must store.
@@ -108,6 +114,8 @@ impl PostgresReceiver {
             has_groups: false,
             has_more: true,
             next_due: None,
+            largest_room: 0,
+            refill_at: Instant::now(),
         }
     }
 
@@ -134,7 +142,14 @@ impl PostgresReceiver {
         }
     }
 
+    /// A handler that deletes its message in its own transaction leaves nothing to store. Replacing each such message at
+    /// once would cost it a second commit.
     fn should_claim(&self, window: &Window<Tag>) -> bool {
+        let is_half_empty = window.room_for_key() * 2 >= self.largest_room.min(window.prefetch());
+        self.can_claim(window) && (is_half_empty || self.refill_at <= Instant::now())
+    }
+
+    fn can_claim(&self, window: &Window<Tag>) -> bool {
         window.has_demand() && (self.has_more || self.has_freed_group(window))
     }
 
@@ -146,6 +161,8 @@ impl PostgresReceiver {
     async fn exchange_for(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let demand = Demand::of(window);
         let per_group = demand.per_group;
+        self.largest_room = self.largest_room.max(window.room_for_key());
+        self.refill_at = Instant::now() + REFILL_INTERVAL;
         let row = self.exchange(demand).await.map_err(|failure| self.client.error(failure))?;
         let groups = self.push_claimed(&row, window).map_err(|error| self.client.error(error))?;
         let mut counts = HashMap::<i64, usize>::new();
@@ -274,8 +291,10 @@ impl Receiver for PostgresReceiver {
         if self.should_claim(window) {
             return Ok(());
         }
+        let can_claim = self.can_claim(window);
         tokio::select! {
             () = self.watch.signalled() => {}
+            () = sleep_until(self.refill_at), if can_claim => {}
             () = sleep_until(self.next_due.unwrap_or_else(Instant::now)), if self.next_due.is_some() => {}
         }
         Ok(())
