@@ -79,11 +79,6 @@ impl Shop {
         sqlx::query_scalar(AssertSqlSafe(select)).fetch_one(&self.pool).await.unwrap()
     }
 
-    /// Returns a number that grows with each transaction that writes, in any database of the server.
-    async fn transactions(&self) -> i64 {
-        self.number("SELECT pg_current_xact_id()::text::bigint").await
-    }
-
     async fn stop(self) {
         let rows = "SELECT COALESCE(pg_sequence_last_value(pg_get_serial_sequence('corriere_outbox', 'id')::regclass), 0)";
         assert_eq!(self.number(rows).await, 0, "a message has passed through the outbox");
@@ -101,6 +96,9 @@ async fn queues_take_part_in_transactions() {
     existing_pool_is_a_data_source(&database.create("db_pool")).await;
 
     let url = database.url();
+    let hiding = with_database_url(&format!("{url}?options[search_path]=$user,public")).start().await;
+    assert!(hiding.unwrap_err().to_string().contains("would hide the tables"));
+
     with_database_url(&url).start().await.unwrap().stop().await;
     let elsewhere = || with_database_url(&url).url("tcp://127.0.0.1:1");
     let error = elsewhere().start().await.unwrap_err().to_string();
@@ -173,18 +171,30 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
     let handled = |id| shop.app.container(id).unwrap().status().handled;
     wait_until("the saga has started", || handled(Meter::PARKED.id) == 1).await;
 
+    // Transaction ids alone would also count the notifications, which change no row.
+    let record_commits = "CREATE TABLE commits (id xid8 PRIMARY KEY); \
+        CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+        INSERT INTO public.commits VALUES (pg_current_xact_id()) ON CONFLICT DO NOTHING; RETURN NULL; END $$";
+    shop.pool.execute(record_commits).await.unwrap();
+    for table in ["corriere.queue_messages", "corriere_inbox", "corriere_saga", "effects"] {
+        let trigger = format!(
+            "CREATE TRIGGER record AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION record()"
+        );
+        shop.pool.execute(AssertSqlSafe(trigger)).await.unwrap();
+    }
+
     for (listener, queue) in [("book", "orders"), (Meter::PAID.id, "meter.coins")] {
         let mut transaction = shop.pool.begin().await.unwrap();
         for id in 0..MESSAGES {
             let send = shop.template.to(queue).property("meter", "a");
             send.convert_and_send_in(&mut transaction, &id).await.unwrap();
         }
-        let before = shop.transactions().await;
+        transaction.execute("DELETE FROM commits").await.unwrap();
         transaction.commit().await.unwrap();
         wait_until("the messages are handled", || handled(listener) == MESSAGES.unsigned_abs()).await;
-        let commits = shop.transactions().await - before;
+        let commits = shop.number("SELECT COUNT(*) FROM commits").await;
         println!("{listener}: {commits} commits for {MESSAGES} messages");
-        // The others claim several messages each, or renew a lease.
+        // The others claim several messages each.
         assert!((MESSAGES..MESSAGES * 3 / 2).contains(&commits), "{listener}: {commits} commits");
     }
     shop.stop().await;

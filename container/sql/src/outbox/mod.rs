@@ -28,8 +28,8 @@ use corriere_core::{Clock, ConnectionFactory, Destination};
 use corriere_database::{DataSource, Dialect, SqlError};
 use corriere_templates::outboxes;
 use parking_lot::Mutex;
-use sqlx::Any;
 use sqlx::pool::PoolOptions;
+use sqlx::{Any, Connection};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -85,6 +85,9 @@ impl Outbox {
         options: OutboxOptions,
         clock: Clock,
     ) -> Result<Self, Box<dyn StdError + Send + Sync>> {
+        if let Some(queues) = &target.queues {
+            check_queue_schema(&source, queues.schema()).await?;
+        }
         SCHEMA.migrate(&source).await?;
         let pool = |size| {
             source.pool(failover.guard(source.dialect(), PoolOptions::<Any>::new().max_connections(size)))
@@ -211,4 +214,25 @@ impl Outbox {
         self.relay.tables.pool.close().await;
         self.relay.writers.close().await;
     }
+}
+
+/// Fails if creating `schema` would hide the application's tables. PostgreSQL's default `search_path` puts a schema with the
+/// name of the user before `public`.
+async fn check_queue_schema(
+    source: &DataSource,
+    schema: &str,
+) -> Result<(), Box<dyn StdError + Send + Sync>> {
+    let select = "SELECT 1 WHERE current_user::text = $1 AND current_setting('search_path') LIKE '%$user%' \
+                  AND NOT EXISTS (SELECT 1 FROM pg_namespace WHERE nspname = current_user)";
+    let mut connection = source.connect().await?;
+    let row = sqlx::query(select).bind(schema).fetch_optional(&mut connection).await;
+    _ = connection.close().await;
+    if row.map_err(source.error("query"))?.is_none() {
+        return Ok(());
+    }
+    Err(format!(
+        "the queues' schema `{schema}` in database `{source}` has the name of the user, so creating it would hide the tables \
+         in `public`; choose another with the data source's `queue_schema`, or set the user's `search_path`"
+    )
+    .into())
 }
