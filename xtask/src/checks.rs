@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{api, cycles, dependencies, platforms, source};
+use crate::{api, cycles, dependencies, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExtendedOptions {
@@ -52,8 +52,6 @@ enum Lint {
     SharedBuild,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
-    /// Run Clippy on the default features and the test kit for Windows. Installs its standard library.
-    Windows,
     /// Check that the API documentation builds without warnings, that its examples import only the facade, and
     /// that its signatures match their snapshot.
     Docs,
@@ -118,10 +116,9 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
             workspace.cargo("clippy --workspace --all-targets --all-features -- -D warnings").run()?;
-            // The workspace has all features. This build lacks the broker, and the one for Windows lacks SQL.
+            // The workspace has all features. This build lacks the broker, and the basic tier lacks SQL.
             check_feature_sets(workspace, &["openwire,postgres"])?;
         }
-        Lint::Windows => platforms::check(workspace, platforms::WINDOWS)?,
         Lint::Docs => {
             workspace
                 .cargo("doc --workspace --all-features --no-deps")

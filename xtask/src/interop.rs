@@ -13,7 +13,7 @@ use crate::programs::{install_from_conda_forge, succeeds};
 use crate::slow::SLOW_TESTS;
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
-use crate::{book, deny, dist};
+use crate::{book, deny};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
@@ -128,7 +128,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         }
         run_tests(ignored.env(CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     }
-    dist::test(workspace)
+    Ok(())
 }
 
 /// Installs the servers and clients that the ignored tests start, if they are missing.

@@ -4,8 +4,8 @@
 
 use anyhow::Result;
 
-use crate::interop;
 use crate::workspace::{Workspace, run_tests};
+use crate::{dist, interop};
 
 /// The names of the test functions. All are marked `#[ignore]`.
 pub(crate) const SLOW_TESTS: &[&str] = &[
@@ -52,7 +52,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     eprintln!("\n==> the slow tests of the broker");
     interop::install_peers(workspace)?;
-    run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))
+    run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;
+    dist::test(workspace)
 }
 
 #[cfg(test)]

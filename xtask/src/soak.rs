@@ -83,6 +83,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     )?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
     platforms::check(workspace, platforms::MACOS)?;
+    platforms::check(workspace, platforms::WINDOWS)?;
     package::run(workspace)?;
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
