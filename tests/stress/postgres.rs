@@ -76,6 +76,12 @@ async fn child() {
 
 /// Commits the next messages of `key` together with their rows in `sent`, so an unknown outcome does no harm.
 async fn produce(pool: &PgPool, template: &JmsTemplate, key: i32) -> anyhow::Result<()> {
+    // On a busy machine, the backlog would otherwise grow without end.
+    let waiting = "SELECT count(*) FROM (SELECT number FROM sent WHERE key = $1 \
+                   EXCEPT SELECT number FROM effects WHERE key = $1 AND stage = 2) AS waiting";
+    if sqlx::query_scalar::<_, i64>(waiting).bind(key).fetch_one(pool).await? > 2 {
+        return Ok(());
+    }
     let mut transaction = pool.begin().await?;
     for _ in 0..2 {
         let next = "INSERT INTO sent SELECT $1, coalesce(max(number), 0) + 1 FROM sent WHERE key = $1 RETURNING number";

@@ -35,7 +35,7 @@ async fn user_who_may_create_nothing_works_after_an_administrator_has_run_the_sc
     let peer = Schema("by_hand").process_at(&url, "");
     match peer.factory("").create_connection().await.unwrap_err() {
         Error::Provider(ProviderError::Security { reason }) => {
-            assert!(reason.contains("migrations"), "{reason}")
+            assert!(reason.contains("migrations"), "{reason}");
         }
         other => panic!("{other}"),
     }
