@@ -98,22 +98,18 @@ async fn failed_occurrence_does_not_delay_the_next_one() {
 
 #[tokio::test]
 async fn backlog_collapses_unless_runs_may_overlap() {
-    for (allow_overlap, expected) in [(false, &[1, 4, 5][..]), (true, &[1, 4, 2, 5, 3])] {
-        // The first three occurrences fail, and so are all waiting when the first is retried.
-        let app = start(&format!(
-            "[listeners.report_hour]\nallow_overlap = {allow_overlap}\n\
-             redelivery = {{ maximum_redeliveries = 1, initial_delay = '150m' }}"
-        ))
-        .await;
-        for _ in 0..3 {
-            app.bean_by_type::<Bean<AtomicBool>>().store(true, Ordering::Relaxed);
-            assert!(runs_after(&app, HOUR).await.is_empty());
+    for (allow_overlap, expected) in [(false, &[1][..]), (true, &[1, 2, 3])] {
+        let app = start(&format!("[listeners.report_hour]\nallow_overlap = {allow_overlap}")).await;
+        // The job goes on claiming occurrences while an operator has paused its queue.
+        let handle = app.broker().queue(QUEUE).unwrap();
+        handle.pause().await.unwrap();
+        for occurrences in 1..=3 {
+            app.advance(secs(HOUR));
+            let is_claimed = || app.broker().counts(&queue(QUEUE)).unwrap().pending == occurrences;
+            wait_until("the occurrence is claimed", is_claimed).await;
         }
-        let mut runs = Vec::new();
-        for _ in 0..5 {
-            runs.extend(runs_after(&app, HOUR / 2).await);
-        }
-        assert_eq!(runs, expected);
+        handle.resume().await.unwrap();
+        assert_eq!(runs_after(&app, HOUR - 1).await, expected);
     }
 }
 
