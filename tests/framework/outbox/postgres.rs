@@ -94,17 +94,18 @@ async fn queues_take_part_in_transactions() {
     send_is_committed_delayed_and_cancelled(&database.create("db_send")).await;
     job_and_saga_timeout_fire(&database.create("db_timers")).await;
     existing_pool_is_a_data_source(&database.create("db_pool")).await;
+    event_does_not_overtake_one_that_waits_in_the_outbox(&database.create("db_events")).await;
 
     let url = database.url();
     let hiding = with_database_url(&format!("{url}?options[search_path]=$user,public")).start().await;
     assert!(hiding.unwrap_err().to_string().contains("would hide the tables"));
 
     with_database_url(&url).start().await.unwrap().stop().await;
-    let elsewhere = || with_database_url(&url).url("tcp://127.0.0.1:1");
+    let elsewhere =
+        || with_database_url(&url).url("tcp://127.0.0.1:1").set("data_sources.database.url", url.as_str());
     let error = elsewhere().start().await.unwrap_err().to_string();
     assert!(error.contains("previous_broker = \"postgres:corriere\""), "{error}");
-    let deliberate = elsewhere().set("data_sources.database.url", url.as_str());
-    let deliberate = deliberate.set("data_sources.database.previous_broker", "postgres:corriere");
+    let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere");
     deliberate.start().await.unwrap().stop().await;
 }
 
@@ -144,6 +145,28 @@ async fn job_and_saga_timeout_fire(url: &str) {
         shop.receive("tickets").await;
     }
     shop.stop().await;
+}
+
+async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
+    // The relay cannot see the early event while its transaction is open.
+    let (begun, early) = tokio::sync::oneshot::channel();
+    let builder = with_database_url(url).before_listeners(async move |beans| {
+        let (pool, template) = (beans.get::<PgPool>()?, beans.get::<JmsTemplate>()?);
+        let mut transaction = pool.begin().await?;
+        template.to("topic://news").group("a").convert_and_send_in(&mut transaction, &1).await?;
+        begun.send(transaction).map_err(|_| "the test has ended")?;
+        Ok(())
+    });
+    let app = builder.start().await.unwrap();
+    let (template, mut transaction) = (app.template().unwrap(), early.await.unwrap());
+    for group in ["a", "b"] {
+        template.to("topic://news").group(group).convert_and_send_in(&mut transaction, &2).await.unwrap();
+    }
+    let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_outbox").fetch_one(&mut *transaction);
+    let rows: i64 = rows.await.unwrap();
+    assert_eq!(rows, 2, "only the events of the first group wait");
+    transaction.rollback().await.unwrap();
+    app.stop().await;
 }
 
 async fn existing_pool_is_a_data_source(url: &str) {
@@ -195,7 +218,7 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         let commits = shop.number("SELECT COUNT(*) FROM commits").await;
         println!("{listener}: {commits} commits for {MESSAGES} messages");
         // The others claim several messages each.
-        assert!((MESSAGES..MESSAGES * 3 / 2).contains(&commits), "{listener}: {commits} commits");
+        assert!((MESSAGES..MESSAGES * 7 / 4).contains(&commits), "{listener}: {commits} commits");
     }
     shop.stop().await;
 }

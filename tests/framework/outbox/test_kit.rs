@@ -31,6 +31,13 @@ async fn test_opens_a_configured_database_only_if_it_names_it(app: TestApp) {
 }
 
 #[corriere::test]
+#[should_panic(expected = "a test cannot use an existing pool")]
+async fn test_cannot_reach_a_real_database_through_a_pool(app: TestApp) {
+    let pool = sqlx::PgPool::connect_lazy("postgres://127.0.0.1:1/shop").unwrap();
+    app.customize(move |builder| builder.data_source("shop", pool.clone())).listeners([]).start().await;
+}
+
+#[corriere::test]
 async fn temporary_database_survives_a_crash(app: TestApp) {
     let app = app.config("[data_sources.shop]\nurl = '${env:DATABASE_URL}'").start().await;
     let pool: AnyPool = app.application().bean("shop").unwrap();

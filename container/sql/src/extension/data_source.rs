@@ -121,6 +121,12 @@ fn define_valid(
     }
     #[cfg(feature = "postgres")]
     let own_pool = OwnPool::of(plan);
+    // The relay would publish that database's outbox rows to the test broker, and delete them.
+    #[cfg(feature = "postgres")]
+    if own_pool.is_some() && plan.is_test {
+        let reason = "a test cannot use an existing pool; set the data source's `url`, and it gets a schema of its own";
+        return Err(BeanBuildError::Constructor(reason.into()));
+    }
     #[cfg(feature = "postgres")]
     let pools: Vec<_> = match own_pool {
         Some(_) => vec![PoolType::of::<Any>()],

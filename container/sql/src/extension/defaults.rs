@@ -9,6 +9,8 @@ use corriere_container::listener::ListenerDef;
 use corriere_core::ConnectionFactory;
 use corriere_database::{DataSource, Dialect};
 
+use crate::inbox::transaction_arguments;
+
 /// The URL of the data source that an application gets if it has sagas but no data source.
 pub(super) const SAGA_DATABASE_KEY: &str = "data_sources.sagas.url";
 
@@ -19,14 +21,20 @@ pub(super) fn add(draft: &mut Draft<'_>) {
     }
 }
 
+fn has_factory(draft: &Draft<'_>) -> bool {
+    !draft.factories.is_empty() || draft.document.contains(&["connection_factories"])
+}
+
 fn add_data_source(draft: &mut Draft<'_>) {
-    let document = &mut draft.document;
-    // A broker's process may have the variable for its store.
-    if !document.contains(&["data_sources"])
-        && !document.contains(&["broker"])
-        && document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
+    // A service on another broker may have the variable only for its own tables, and a broker's process for its store.
+    let has_transactions =
+        draft.listeners.iter().any(|listener| transaction_arguments(listener).next().is_some());
+    if !draft.document.contains(&["data_sources"])
+        && !draft.document.contains(&["broker"])
+        && (has_transactions || !has_factory(draft))
+        && draft.document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
     {
-        document.set("data_sources.database.url", "${env:DATABASE_URL}");
+        draft.document.set("data_sources.database.url", "${env:DATABASE_URL}");
     }
     if needs_saga_database(draft.listeners, &draft.document) {
         let provider = draft.document.read_partial(draft.listener_ids).0.local_provider;
@@ -40,9 +48,7 @@ fn add_data_source(draft: &mut Draft<'_>) {
 /// Puts the queues into the only data source, if that is PostgreSQL and the application names no broker.
 fn add_queues(draft: &mut Draft<'_>) {
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
-    let has_broker = !draft.factories.is_empty()
-        || draft.document.contains(&["broker"])
-        || draft.document.contains(&["connection_factories"]);
+    let has_broker = has_factory(draft) || draft.document.contains(&["broker"]);
     match only_postgres_source(&configuration) {
         _ if draft.is_test => {}
         Some(table) if !has_broker => {

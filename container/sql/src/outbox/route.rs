@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use corriere_core::{ConnectionFactory, Delivery, Message, Value};
+use corriere_core::{ConnectionFactory, Delivery, Destination, Message, Value};
 use corriere_database::Dialect;
 use parking_lot::Mutex;
 use sqlx::Transaction;
@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::driver::Driver;
 use super::holds::Holds;
+use super::keys;
 use super::queues::Queues;
 use super::row::{self, NewRow, WITHDRAWAL};
 
@@ -70,10 +71,22 @@ impl Route {
             return DB::execute(connection, delete, &[key], None).await.map(drop);
         }
         row::prepare(&mut message)?;
-        match self.queues_for(&message) {
-            Some(queues) => queues.send::<DB>(connection, &message).await,
-            None => NewRow::of(&message, sender)?.insert::<DB>(connection).await,
+        self.insert::<DB>(connection, &message, sender).await
+    }
+
+    /// Inserts a message that has been through [`row::prepare`] into the queues or the outbox.
+    pub(super) async fn insert<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        message: &Message,
+        sender: Option<&str>,
+    ) -> sqlx::Result<()> {
+        if let Some(queues) = self.queues_for(message)
+            && !follows_outbox_row::<DB>(connection, message, sender).await?
+        {
+            return queues.send::<DB>(connection, message).await;
         }
+        NewRow::of(message, sender)?.insert::<DB>(connection).await
     }
 
     /// Commits the transaction that has processed `deliveries`, and with it their removal from queues in this database.
@@ -88,4 +101,22 @@ impl Route {
             None => transaction.commit().await.map(|()| true),
         }
     }
+}
+
+/// Returns whether `message` is for a topic, and an earlier message that it must follow has had to wait in the outbox.
+async fn follows_outbox_row<DB: Driver>(
+    connection: &mut DB::Connection,
+    message: &Message,
+    sender: Option<&str>,
+) -> sqlx::Result<bool> {
+    if !message.headers().destination.as_ref().is_some_and(Destination::is_topic) {
+        return Ok(false);
+    }
+    let group = keys::group_key(message, sender);
+    if group.is_empty() {
+        return Ok(false);
+    }
+    // PostgreSQL counts the selected rows as affected.
+    let earlier = "SELECT 1 FROM corriere_outbox WHERE message_group = ? LIMIT 1";
+    Ok(DB::execute(connection, earlier, &[&group], None).await? > 0)
 }

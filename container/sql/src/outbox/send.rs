@@ -116,8 +116,8 @@ async fn store<DB: Driver>(
     if let Some(factory) = factory {
         factory.check_send(&message).map_err(corriere_core::Error::from)?;
     }
-    match route.and_then(|route| route.queues_for(&message)) {
-        Some(queues) => queues.send::<DB>(connection, &message).await.map_err(outbox_error)?,
+    match route {
+        Some(route) => route.insert::<DB>(connection, &message, None).await.map_err(outbox_error)?,
         None => {
             let row = NewRow::of(&message, None).map_err(outbox_error)?;
             row.insert::<DB>(connection).await.map_err(outbox_error)?;

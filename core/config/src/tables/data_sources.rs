@@ -9,7 +9,8 @@ use crate::table::Table;
 use crate::{ExplicitKeys, Location, Setting};
 
 /// A database connection pool with a transactional outbox and inbox, registered as a bean under this name. Without
-/// this table and without `[broker]`, the environment variable `DATABASE_URL` defines a data source named `database`.
+/// this table and without `[broker]`, the environment variable `DATABASE_URL` defines a data source named `database`. With
+/// a connection factory, it does so only for a saga or an `Inbox`.
 #[derive(Clone, Debug, Table)]
 #[table(name = "data_sources", shape = Named)]
 #[non_exhaustive]
