@@ -451,9 +451,12 @@ impl<L: Link> Task<L> {
             }),
             Err(error) => confirmer.confirm(Err(error)),
         }
-        let stopping = self.stopping.clone();
+        let (stopping, source, cause) = (self.stopping.clone(), source.clone(), cause.text.clone());
         self.dead_letters.spawn(async move {
-            let Err(error) = receipt.await else { return DeadLetterOutcome::Done(arrival) };
+            let Err(error) = receipt.await else {
+                tracing::warn!(destination = %source, cause = &*cause, "moved a message to its dead-letter queue");
+                return DeadLetterOutcome::Done(arrival);
+            };
             tracing::warn!(%error, "cannot dead-letter a message; retrying");
             match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
                 Some(()) => DeadLetterOutcome::Retry(arrival),
