@@ -82,7 +82,7 @@ fn outbox_feeds_a_broker_in_memory_only_on_request() {
 async fn service_on_another_broker_leaves_its_database_alone() {
     let builder = with_database_url("postgres://127.0.0.1:1/shop").url("tcp://127.0.0.1:1");
     let app = builder.start().await.unwrap();
-    assert!(app.bean::<sqlx::AnyPool>("database").is_err());
+    assert!(app.bean::<AnyPool>("database").is_err());
     app.stop().await;
 }
 
