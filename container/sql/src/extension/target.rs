@@ -39,7 +39,8 @@ pub(super) fn describe(
         };
         let previous = table.previous_broker.map(|previous| previous.value);
         let name = if is_test { None } else { Some(BrokerName { name: name(), previous, data_source }) };
-        Target { factory, queues: queues.filter(|_| is_unambiguous), name }
+        let queues = if is_unambiguous { queues } else { None };
+        Target { factory, queues, name }
     }
 }
 
