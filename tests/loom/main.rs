@@ -1,4 +1,4 @@
-//! Loom tests of the broker's hand-written synchronization. Run with `cargo xtask test-extended loom`.
+//! Loom tests of the broker's hand-written synchronization. `cargo xtask soak --only-slow` runs them.
 
 #[path = "../../broker/src/runtime/effect_queue.rs"]
 mod effect_queue;

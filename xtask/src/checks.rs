@@ -20,8 +20,6 @@ pub(crate) struct ExtendedOptions {
 enum Stage {
     /// Run the unit and integration tests of the extended tier.
     Tests,
-    /// Use loom to check the broker's effect queue and the journal's write queue for concurrency bugs.
-    Loom,
     /// Run the documentation tests.
     Doctests,
 }
@@ -50,7 +48,7 @@ enum Lint {
     CrateBudget,
     /// Check that both tiers of tests can use the same build of their common dependencies.
     SharedBuild,
-    /// Check that Clippy reports no warnings for any target or feature set.
+    /// Check that Clippy reports no warnings for any target.
     Clippy,
     /// Check that the API documentation builds without warnings, that its examples import only the facade, and
     /// that its signatures match their snapshot.
@@ -94,9 +92,6 @@ fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Resu
 fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
     match stage {
         Stage::Tests => run_tests(Tier::Extended.cargo_test(workspace))?,
-        Stage::Loom => {
-            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
-        }
         Stage::Doctests => workspace.cargo_test().arg("--doc").run()?,
     }
     Ok(())
@@ -116,8 +111,6 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
         Lint::SharedBuild => tiers::check_shared_build(workspace)?,
         Lint::Clippy => {
             workspace.cargo("clippy --workspace --all-targets --all-features -- -D warnings").run()?;
-            // The workspace has all features. This build lacks the broker, and the basic tier lacks SQL.
-            check_feature_sets(workspace, &["openwire,postgres"])?;
         }
         Lint::Docs => {
             workspace

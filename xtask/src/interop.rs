@@ -23,7 +23,6 @@ const PACKAGES: &[(&str, &str)] = &[
     ("default-jdk-headless", "javac -version"),
     ("iproute2", "PATH=$PATH:/usr/sbin:/sbin command -v ip"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
-    ("libaxis-java", "test -e /usr/share/java/axis.jar"),
     ("libbtm-java", "test -e /usr/share/java/btm.jar"),
     (
         "libgeronimo-j2ee-connector-1.5-spec-java",
@@ -44,16 +43,14 @@ const PACKAGES: &[(&str, &str)] = &[
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
     ("rabbitmq-server", "test -e /usr/lib/rabbitmq/bin/rabbitmq-server"),
     ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
-    ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
-    ("slapd", "test -x /usr/sbin/slapd"),
-    ("ldap-utils", "command -v ldapmodify"),
     ("mosquitto", "test -x /usr/sbin/mosquitto"),
     ("mosquitto-clients", "command -v mosquitto_rr"),
     ("python3-paho-mqtt", "/usr/bin/python3 -c 'import paho.mqtt'"),
     ("maven", "command -v mvn"),
     ("npm", "npm --version"),
-    // Building librdkafka, together with `g++`.
+    // Building librdkafka.
+    ("g++", "command -v cc && command -v c++"),
     ("cmake", "command -v cmake"),
     ("libssl-dev", "pkg-config --exists openssl"),
     ("make", "command -v make"),
@@ -64,19 +61,26 @@ const PACKAGES: &[(&str, &str)] = &[
     ("openssl", "command -v openssl"),
     ("procps", "command -v pgrep"),
     ("systemd", "test -x /lib/systemd/systemd"),
-    // The clients in `examples/clients` and in the protocol matrix.
-    ("g++", "command -v cc && command -v c++"),
+    // The clients in the protocol matrix.
+    ("libsasl2-modules", "ls /usr/lib/*/sasl2/libplain.so"),
+    ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
+    ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
+    ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
+];
+
+/// The further packages that [`SLOW_TESTS`] need.
+const SLOW_PACKAGES: &[(&str, &str)] = &[
+    ("libaxis-java", "test -e /usr/share/java/axis.jar"),
+    ("prometheus", "command -v prometheus && command -v promtool"),
+    ("slapd", "test -x /usr/sbin/slapd"),
+    ("ldap-utils", "command -v ldapmodify"),
     ("libnet-stomp-perl", "perl -MNet::Stomp -MJSON::PP -e 1"),
     ("libqpid-proton11-dev", "test -e /usr/include/proton/proactor.h"),
     ("libqpid-proton-cpp12-dev", "test -e /usr/include/proton/container.hpp"),
-    ("libsasl2-modules", "ls /usr/lib/*/sasl2/libplain.so"),
     ("mono-mcs", "command -v mcs && command -v mono"),
     ("php-cli", "command -v php"),
     ("php-stomp", "php --ri stomp"),
-    ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
     ("python3-slixmpp", "/usr/bin/python3 -c 'import slixmpp'"),
-    ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
-    ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
     ("python3-zeep", "/usr/bin/python3 -c 'import zeep'"),
     ("ruby", "command -v ruby"),
     ("ruby-stomp", "ruby -rstomp -e 1"),
@@ -141,9 +145,16 @@ pub(crate) fn install_peers(workspace: &Workspace) -> Result<()> {
         let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
         install_nats(workspace)?;
         install_node_packages(shell)?;
-        build_axis_transport(workspace)?;
         downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
     })
+}
+
+/// Installs what [`SLOW_TESTS`] need beyond [`install_peers`], and builds the Java client of the examples.
+pub(crate) fn install_slow_peers(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
+    install_missing_of(shell, SLOW_PACKAGES.iter())?;
+    build_axis_transport(workspace)?;
+    maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
 }
 
 /// Runs the conformance suite on Artemis.
@@ -215,11 +226,10 @@ fn install_maven(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| matches!(package, "default-jdk-headless" | "maven"))
 }
 
-/// Copies the jars that the tests need to the directory `target`, and builds the Java client of the examples.
+/// Copies the jars that the tests need to the directory `target`.
 fn install_from_maven_central(shell: &Shell, target: &Path) -> Result<()> {
     copy_jars(shell, KAFKA_POM, &target.join("kafka"))?;
-    copy_jars(shell, CLIENTS_POM, &target.join("activemq6"))?;
-    maven(shell, EXAMPLE_POM).arg("package").run().with_context(|| format!("cannot build {EXAMPLE_POM}"))
+    copy_jars(shell, CLIENTS_POM, &target.join("activemq6"))
 }
 
 /// Copies the dependencies of `pom` from Maven Central to `directory`, unless an earlier run has copied the same
@@ -244,9 +254,14 @@ fn maven<'a>(shell: &'a Shell, pom: &str) -> Cmd<'a> {
 }
 
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
-    let missing: Vec<_> = PACKAGES
-        .iter()
-        .filter(|(package, _)| is_needed(package))
+    install_missing_of(shell, PACKAGES.iter().filter(|(package, _)| is_needed(package)))
+}
+
+fn install_missing_of<'a>(
+    shell: &Shell,
+    packages: impl Iterator<Item = &'a (&'a str, &'a str)>,
+) -> Result<()> {
+    let missing: Vec<_> = packages
         .filter(|(_, probe)| !succeeds(&cmd!(shell, "sh -c {probe}")))
         .map(|(package, _)| *package)
         .collect();

@@ -30,7 +30,7 @@ use crate::workspace::Workspace;
 #[command(bin_name = "cargo xtask")]
 enum Task {
     /// Run what `cargo test` leaves out: the tests of the optional features, the server and the macros' diagnostics, the
-    /// stress tests, loom and the doctests. Also needs C and C++ compilers, `cmake` and OpenSSL.
+    /// stress tests and the doctests. Also needs C and C++ compilers, `cmake` and OpenSSL.
     TestExtended(checks::ExtendedOptions),
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),

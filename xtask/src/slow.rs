@@ -1,6 +1,7 @@
-//! The slow tests of the broker's features, which `cargo xtask soak` runs instead of `interop`.
+//! The tests that are slow or need slow peers, which `cargo xtask soak` runs instead of `interop`.
 //!
-//! These features rarely change. CI keeps one check of each protocol and peer, and a short form of each kind of fault.
+//! Most are of the broker's features, which rarely change. CI keeps each provider, one check of each main protocol, and a
+//! short form of each kind of fault.
 
 use anyhow::Result;
 
@@ -31,7 +32,21 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "delayed_dead_lettered_and_routed_messages_can_be_forwarded_between_any_two_protocols",
     "ids_destinations_and_reply_addresses_survive_a_round_trip_between_any_two_protocols",
     "rollback_keeps_the_order_and_flags_only_the_received_message_on_every_protocol",
+    // Clients in other languages, and the rarer protocols.
+    "axis_gets_replies_and_faults_from_a_listener",
+    "bitronix_recovers_after_corriere_is_killed",
+    "c_client_orders_over_amqp",
+    "cpp_client_orders_over_amqp",
+    "csharp_client_orders_over_rest",
+    "java_client_orders_over_openwire",
+    "perl_client_orders_over_stomp",
+    "php_client_orders_over_stomp",
+    "ruby_client_orders_over_stomp",
+    "scenarios_pass_on_mosquitto",
+    "slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_room",
+    "zeep_publishes_subscribes_and_pulls_notifications",
     // Networks of brokers.
+    "brokers_clients_and_peers_find_each_other",
     "durable_subscriptions_create_lasting_demand_to_and_from_activemq",
     "forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander",
     "java_failover_client_moves_to_a_broker_that_it_has_learned_of",
@@ -43,15 +58,29 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "real_cluster_keeps_its_guarantees_despite_faults",
     "rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated",
     "rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times",
+    "every_order_gets_its_email_when_the_queue_leader_is_killed",
+    "every_order_produces_an_email_even_if_the_activemq_master_is_killed",
+    "no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resume",
+    "spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers",
+    // Larger forms of tests that `interop` runs.
+    "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
+    "every_northwind_order_gets_its_email_when_the_master_is_killed",
+    // Compiles the framework a second time.
+    "macro_diagnostics_match_snapshots",
     // Operations.
+    "java_client_logs_in_with_a_certificate_a_token_and_a_directory_password",
+    "prometheus_scrapes_the_depth_of_a_stalled_queue",
+    "sample_alerts_fire_on_failures_and_are_otherwise_silent",
     "change_in_the_directory_disconnects_only_the_affected_users",
     "directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling",
     "every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data",
 ];
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    eprintln!("\n==> the slow tests of the broker");
+    eprintln!("\n==> the slow tests");
     interop::install_peers(workspace)?;
+    interop::install_slow_peers(workspace)?;
+    workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
     run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;
     dist::test(workspace)
 }
@@ -64,11 +93,15 @@ mod tests {
     #[test]
     fn each_slow_test_exists() {
         let workspace = Workspace::load().unwrap();
-        let files =
-            ["broker", "tests"].into_iter().flat_map(|directory| workspace.rust_files(directory).unwrap());
+        let files = ["broker", "container", "examples", "providers", "tests"]
+            .into_iter()
+            .flat_map(|directory| workspace.rust_files(directory).unwrap());
         let source: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
         for name in SLOW_TESTS {
-            assert!(source.contains(&format!("fn {name}(")), "`{name}` is not a test");
+            // A macro that declares tests takes each as `name: arguments`.
+            let is_declared =
+                source.contains(&format!("fn {name}(")) || source.contains(&format!(" {name}: "));
+            assert!(is_declared, "`{name}` is not a test");
         }
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct Options {
     /// Run only the test of the Helm chart.
     #[arg(long, conflicts_with = "only_mixed")]
     only_chart: bool,
-    /// Run only the slow tests of the broker's features, which CI leaves out.
+    /// Run only the slow tests, which CI leaves out.
     #[arg(long, conflicts_with_all = ["only_mixed", "only_chart"])]
     only_slow: bool,
 }
@@ -79,7 +79,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     }
     checks::check_feature_sets(
         workspace,
-        &["", "embedded", "oidc", "ldap", "admin", "bridge,metrics", "opentelemetry"],
+        &["", "embedded", "oidc", "ldap", "admin", "bridge,metrics", "opentelemetry", "openwire,postgres"],
     )?;
     workspace.cargo("clippy -p corriere-server --no-default-features -- -D warnings").run()?;
     platforms::check(workspace, platforms::MACOS)?;

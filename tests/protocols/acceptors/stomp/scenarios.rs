@@ -17,7 +17,7 @@ macro_rules! over_each_peer {
         )*}
 
         #[tokio::test]
-        #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+        #[ignore = "needs Java and ActiveMQ; run `cargo xtask soak --only-slow`"]
         async fn activemq_passes_every_stomp_scenario() {
             let (activemq, mut failed) = (ActiveMq::start_stomp(), Vec::new());
             $(
