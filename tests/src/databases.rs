@@ -42,11 +42,8 @@ impl Database {
         let options = ["-D", "data", "-U", "root", "-E", "UTF8", "--no-sync", "--auth-host=md5"];
         run(server.command(postgres_program("initdb")).args(options)).unwrap();
         // SCRAM takes a long time in an unoptimized client.
-        // The user has the name of the queues' schema, which would otherwise come before `public`.
-        server.initialize(&format!(
-            "SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'; \
-             ALTER USER corriere SET search_path = public"
-        ))
+        server
+            .initialize(&format!("SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'"))
     }
 
     /// Starts a MariaDB server with an empty database. Blocks until the server accepts connections.

@@ -121,8 +121,8 @@ impl Run {
     async fn wait_for_instances(&self, count: usize) {
         let now = self.sql("SELECT now()");
         let condition = format!(
-            "count(DISTINCT process) = {count} AND bool_and(renewed_at > '{now}') FROM corriere.queue_clients \
-             WHERE NOT has_ended AND id IN (SELECT client FROM corriere.queue_consumers)"
+            "count(DISTINCT process) = {count} AND bool_and(renewed_at > '{now}') FROM corriere_queues.queue_clients \
+             WHERE NOT has_ended AND id IN (SELECT client FROM corriere_queues.queue_consumers)"
         );
         self.wait_for(&format!("{count} instances"), &condition).await;
     }
@@ -200,7 +200,7 @@ async fn three_instances_commit_each_effect_once_and_in_order_despite_faults() {
     run.wait_for_effects().await;
     run.wait_for(
         "the queues to be empty",
-        "count(*) = 0 FROM corriere.queue_messages WHERE queue NOT LIKE '%DLQ%'",
+        "count(*) = 0 FROM corriere_queues.queue_messages WHERE queue NOT LIKE '%DLQ%'",
     )
     .await;
     for instance in &mut instances {
@@ -211,7 +211,7 @@ async fn three_instances_commit_each_effect_once_and_in_order_despite_faults() {
     let sent: u64 = run.sql("SELECT count(*) FROM sent").parse().unwrap();
     println!("{sent} messages");
     assert!(sent >= KEYS as u64);
-    assert_eq!(run.sql("SELECT queue, messages FROM corriere.queue_backlog"), "", "dead letters");
+    assert_eq!(run.sql("SELECT queue, messages FROM corriere_queues.queue_backlog"), "", "dead letters");
     let misplaced = "SELECT * FROM (SELECT stage, key, number, row_number() OVER (PARTITION BY stage, key ORDER BY id) \
                      FROM effects) AS effect WHERE number <> row_number LIMIT 10";
     assert_eq!(run.sql(misplaced), "", "effects are missing, repeated or out of order");

@@ -74,7 +74,7 @@ impl Database {
             && self.login.password_source == login.password_source
     }
 
-    /// Starts a statement that names the default schema.
+    /// Starts a statement in which `corriere` stands for the schema.
     pub(crate) fn statement(&self, sql: &'static str) -> Statement {
         Statement { sql: self.settings.sql(sql), arguments: Ok(PgArguments::default()) }
     }

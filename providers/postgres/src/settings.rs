@@ -11,7 +11,8 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, ConnectOptions, SqlSafeStr, SqlStr};
 
 /// The schema that has the queues, unless the URL's option `postgres.schema` names another.
-pub const DEFAULT_SCHEMA: &str = "corriere";
+// Not `corriere`, a likely name of a user. The default `search_path` would put that schema before `public`.
+pub const DEFAULT_SCHEMA: &str = "corriere_queues";
 
 pub(crate) const SCHEMES: [&str; 2] = ["postgres", "postgresql"];
 
@@ -121,7 +122,7 @@ pub(crate) fn check_schema(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Rewrites SQL that names the default schema. The schema's name is also that of the channel for notifications.
+/// Rewrites SQL in which `corriere` stands for the schema. The schema's name is also that of the channel for notifications.
 pub(crate) fn in_schema(sql: &str, schema: &str) -> String {
     sql.replace("corriere.", &format!("\"{schema}\".")).replace("'corriere'", &format!("'{schema}'"))
 }

@@ -97,15 +97,17 @@ async fn queues_take_part_in_transactions() {
     event_does_not_overtake_one_that_waits_in_the_outbox(&database.create("db_events")).await;
 
     let url = database.url();
-    let hiding = with_database_url(&format!("{url}?options[search_path]=$user,public")).start().await;
-    assert!(hiding.unwrap_err().to_string().contains("would hide the tables"));
+    let hiding = with_database_url(&url)
+        .set("data_sources.database.url", url.as_str())
+        .set("data_sources.database.queue_schema", "corriere");
+    assert!(hiding.start().await.unwrap_err().to_string().contains("would hide the tables"));
 
     with_database_url(&url).start().await.unwrap().stop().await;
     let elsewhere =
         || with_database_url(&url).url("tcp://127.0.0.1:1").set("data_sources.database.url", url.as_str());
     let error = elsewhere().start().await.unwrap_err().to_string();
-    assert!(error.contains("previous_broker = \"postgres:corriere\""), "{error}");
-    let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere");
+    assert!(error.contains("previous_broker = \"postgres:corriere_queues\""), "{error}");
+    let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere_queues");
     deliberate.start().await.unwrap().stop().await;
 }
 
@@ -199,7 +201,7 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
         CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
         INSERT INTO public.commits VALUES (pg_current_xact_id()) ON CONFLICT DO NOTHING; RETURN NULL; END $$";
     shop.pool.execute(record_commits).await.unwrap();
-    for table in ["corriere.queue_messages", "corriere_inbox", "corriere_saga", "effects"] {
+    for table in ["corriere_queues.queue_messages", "corriere_inbox", "corriere_saga", "effects"] {
         let trigger = format!(
             "CREATE TRIGGER record AFTER INSERT OR UPDATE OR DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION record()"
         );

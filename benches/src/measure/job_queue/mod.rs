@@ -38,7 +38,7 @@ struct Corriere {
 }
 
 impl scenarios::Queue for Corriere {
-    const UNFINISHED: &'static str = "SELECT count(*) FROM corriere.queue_messages";
+    const UNFINISHED: &'static str = "SELECT count(*) FROM corriere_queues.queue_messages";
 
     async fn enqueue(&self, transaction: &mut Transaction<'static, Postgres>, order: Order) -> Result<()> {
         self.template.to(ORDERS).convert_and_send_in(transaction, &order).await?;
