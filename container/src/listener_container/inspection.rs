@@ -1,0 +1,81 @@
+//! What the console can see of a container beyond its status.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::ListenerContainer;
+pub use super::recorder::{Measurement, PendingRetry, RecentFailure};
+pub use crate::listener::current::ContainerId;
+
+/// A worker that has a session.
+#[derive(Clone, Debug)]
+pub struct WorkerActivity {
+    /// The worker's number, which is not reused.
+    pub worker: u64,
+    /// The newest message that it has not settled, or `None` if it is idle.
+    pub message: Option<ActiveMessage>,
+}
+
+/// A message that a worker is handling or settling.
+#[derive(Clone, Debug)]
+pub struct ActiveMessage {
+    /// The `JMSMessageID`.
+    pub id: Option<String>,
+    /// The message group.
+    pub group: Option<Arc<str>>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// The time since the worker received the message.
+    pub elapsed: Duration,
+    /// Whether the handler has succeeded, so that the message only waits for its outputs or its commit.
+    pub is_settling: bool,
+}
+
+#[doc(hidden)]
+impl ListenerContainer {
+    /// Returns the id that [`ContainerId::current`] has in this container's handlers.
+    #[must_use]
+    pub fn container_id(&self) -> ContainerId {
+        self.shared().id
+    }
+
+    /// Returns the counters and the sampled latencies. The first call starts the sampling. Only one task may call this, at
+    /// regular intervals.
+    #[must_use]
+    pub fn measure(&self) -> Measurement {
+        let shared = self.shared();
+        let handled = shared.counters.handled.load(Ordering::Relaxed);
+        shared.recorder.collect(handled, shared.counters.failed.load(Ordering::Relaxed))
+    }
+
+    /// Returns the latest 50 failures, newest first.
+    #[must_use]
+    pub fn recent_failures(&self) -> Vec<RecentFailure> {
+        self.shared().recorder.failures()
+    }
+
+    /// Returns the latest 200 messages that wait for a retry.
+    #[must_use]
+    pub fn pending_retries(&self) -> Vec<PendingRetry> {
+        self.shared().recorder.retries()
+    }
+
+    /// Returns what each worker is doing.
+    #[must_use]
+    pub fn worker_activities(&self) -> Vec<WorkerActivity> {
+        let windows = self.shared().pool().windows();
+        let mut workers = Vec::new();
+        for (worker, window) in windows {
+            let message = window.activities().pop().map(|activity| ActiveMessage {
+                id: activity.delivery.headers().jms_message_id(),
+                group: activity.delivery.group_id().map(Arc::from),
+                attempt: activity.delivery.delivery_count(),
+                elapsed: activity.started_at.elapsed(),
+                is_settling: activity.has_succeeded,
+            });
+            workers.push(WorkerActivity { worker, message });
+        }
+        workers
+    }
+}

@@ -1,0 +1,186 @@
+//! Remembers a listener's latest failures, and samples its latency, for the console.
+//!
+//! A message that succeeds at once costs one comparison, unless it is chosen as a sample. None is until someone collects
+//! the samples.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use corriere_core::{Clock, Delivery, MessageId, Timestamp};
+use hashlink::LinkedHashMap;
+use parking_lot::Mutex;
+
+use crate::settlement::DeliveryOutcome;
+
+const MAX_FAILURES: usize = 50;
+const MAX_RETRIES: usize = 200;
+const MAX_ERROR_BYTES: usize = 2_000;
+/// The number of latencies to aim for between two collections. Twice as many are kept if the rate rises.
+const SAMPLES: usize = 128;
+/// How long a retry stays listed after its due time. Another process may have received it.
+const DUE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
+/// How long a retry stays listed if only the broker knows its due time.
+const UNDATED_RETRY_LIFETIME: Duration = Duration::from_mins(15);
+
+/// A failed call of a handler.
+#[derive(Clone, Debug)]
+pub struct RecentFailure {
+    /// The time of the failure.
+    pub at: Timestamp,
+    /// The `JMSMessageID`.
+    pub message_id: Option<String>,
+    /// The delivery count, starting at 1.
+    pub attempt: u32,
+    /// What happened to the message.
+    pub outcome: DeliveryOutcome,
+    /// The beginning of the error, with its causes.
+    pub error: Arc<str>,
+    /// The time spent on the message.
+    pub elapsed: Duration,
+}
+
+/// A message that this process has returned to the broker for another attempt, and has not seen since.
+#[derive(Clone, Debug)]
+pub struct PendingRetry {
+    /// The failure that it waits after.
+    pub failure: RecentFailure,
+    /// The time of the next attempt, without jitter, or `None` if the broker's own policy decides.
+    pub due_at: Option<Timestamp>,
+}
+
+/// A listener's counters, and the latencies since the previous collection.
+#[derive(Clone, Debug, Default)]
+pub struct Measurement {
+    /// The number of messages that have succeeded since the start.
+    pub handled: u64,
+    /// The number of attempts that have failed since the start.
+    pub failed: u64,
+    /// The times spent handling and settling evenly spaced messages that succeeded.
+    pub latencies: Vec<Duration>,
+    /// The end and the duration of the latest sampled call.
+    pub last_success: Option<(Timestamp, Duration)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Recorder {
+    /// The number of handled messages at which to take the next sample.
+    next_sample: AtomicU64,
+    samples: Mutex<Samples>,
+    failures: Mutex<Failures>,
+    clock: Clock,
+}
+
+#[derive(Debug, Default)]
+struct Samples {
+    latencies: Vec<Duration>,
+    last_success: Option<(Timestamp, Duration)>,
+    /// The number of messages from one sample to the next.
+    stride: u64,
+    /// The number of handled messages at the previous collection.
+    collected_at: u64,
+}
+
+#[derive(Debug, Default)]
+struct Failures {
+    /// Oldest first.
+    recent: VecDeque<RecentFailure>,
+    /// In the order of their latest failures.
+    retries: LinkedHashMap<MessageId, PendingRetry>,
+}
+
+impl Recorder {
+    pub(super) fn new(clock: Clock) -> Self {
+        let (samples, failures) = Default::default();
+        Self { next_sample: AtomicU64::new(u64::MAX), samples, failures, clock }
+    }
+
+    /// Records a successful call for `deliveries`, after `handled` earlier messages.
+    #[inline]
+    pub(super) fn on_handled(&self, deliveries: &[Delivery], started_at: Instant, handled: u64) {
+        if handled >= self.next_sample.load(Ordering::Relaxed) {
+            self.sample(started_at, handled);
+        }
+        for delivery in deliveries {
+            if delivery.headers().redelivered() {
+                self.forget_retry(delivery);
+            }
+        }
+    }
+
+    #[cold]
+    fn sample(&self, started_at: Instant, handled: u64) {
+        let (elapsed, mut samples) = (started_at.elapsed(), self.samples.lock());
+        samples.latencies.push(elapsed);
+        samples.last_success = Some((self.clock.now(), elapsed));
+        let is_full = samples.latencies.len() >= 2 * SAMPLES;
+        self.next_sample.store(if is_full { u64::MAX } else { handled + samples.stride }, Ordering::Relaxed);
+    }
+
+    #[cold]
+    fn forget_retry(&self, delivery: &Delivery) {
+        if let Some(id) = &delivery.headers().message_id {
+            self.failures.lock().retries.remove(id);
+        }
+    }
+
+    /// Takes the samples, and spaces the next ones by the number of messages since the previous call.
+    pub(super) fn collect(&self, handled: u64, failed: u64) -> Measurement {
+        let mut samples = self.samples.lock();
+        samples.stride = handled.saturating_sub(samples.collected_at) / SAMPLES as u64;
+        samples.collected_at = handled;
+        self.next_sample.store(0, Ordering::Relaxed);
+        let latencies = std::mem::take(&mut samples.latencies);
+        Measurement { handled, failed, latencies, last_success: samples.last_success }
+    }
+
+    /// Records a failed call. `delay` is the time until the next attempt, if there is one and it is known.
+    pub(super) fn on_failed(
+        &self,
+        delivery: &Delivery,
+        started_at: Instant,
+        outcome: DeliveryOutcome,
+        error: &str,
+        delay: Option<Duration>,
+    ) {
+        let failure = RecentFailure {
+            at: self.clock.now(),
+            message_id: delivery.headers().jms_message_id(),
+            attempt: delivery.delivery_count(),
+            outcome,
+            error: error[..error.floor_char_boundary(MAX_ERROR_BYTES)].into(),
+            elapsed: started_at.elapsed(),
+        };
+        let Failures { recent, retries } = &mut *self.failures.lock();
+        if let Some(id) = &delivery.headers().message_id {
+            retries.remove(id);
+            if outcome == DeliveryOutcome::Redelivered {
+                let due_at = delay.map(|delay| failure.at.saturating_add(delay));
+                retries.insert(id.clone(), PendingRetry { failure: failure.clone(), due_at });
+            }
+        }
+        recent.push_back(failure);
+        if retries.len() > MAX_RETRIES {
+            retries.pop_front();
+        }
+        if recent.len() > MAX_FAILURES {
+            recent.pop_front();
+        }
+    }
+
+    /// Returns the latest failures, newest first.
+    pub(super) fn failures(&self) -> Vec<RecentFailure> {
+        self.failures.lock().recent.iter().rev().cloned().collect()
+    }
+
+    /// Returns the retries that are probably still waiting, in the order of their failures.
+    pub(super) fn retries(&self) -> Vec<PendingRetry> {
+        let now = self.clock.now();
+        let is_current = |retry: &&PendingRetry| match retry.due_at {
+            Some(due_at) => now.since(due_at) < DUE_RETRY_LIFETIME,
+            None => now.since(retry.failure.at) < UNDATED_RETRY_LIFETIME,
+        };
+        self.failures.lock().retries.values().filter(is_current).cloned().collect()
+    }
+}
