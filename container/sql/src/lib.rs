@@ -13,7 +13,7 @@ pub use extension::UsePgPool;
 #[doc(hidden)]
 pub use extension::harness;
 pub use inbox::{Inbox, InboxError};
-pub use outbox::{BeginWrite, Driver, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction};
+pub use outbox::{BeginWrite, Driver, FailingRow, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction};
 pub use sqlx;
 
 /// Support for macro-generated code. Not public API.

@@ -54,15 +54,17 @@ pub struct Job {
 
 /// What this process last saw of a job.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct JobStatus {
+pub struct JobStatus {
     /// The latest occurrence that a successful run has covered.
-    pub(crate) last_run: Option<Timestamp>,
+    pub last_run: Option<Timestamp>,
     /// The first occurrence that has not been claimed.
-    pub(crate) next_run: Option<Timestamp>,
+    pub next_run: Option<Timestamp>,
     /// Whether a run has failed, and no successful run has covered its occurrence since.
-    pub(crate) is_failing: bool,
+    pub is_failing: bool,
+    /// Whether a run in any process holds the lease. Runs that may overlap take none.
+    pub is_running: bool,
     /// The reason why occurrences cannot be claimed.
-    pub(crate) problem: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl Job {
@@ -75,8 +77,24 @@ impl Job {
         Self { id, settings, store, clock, status: Mutex::default() }
     }
 
-    pub(crate) fn status(&self) -> JobStatus {
+    /// Returns the status, which can be 5 s old.
+    #[must_use]
+    pub fn status(&self) -> JobStatus {
         self.status.lock().clone()
+    }
+
+    /// Reads the progress of all processes into the status. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the job's store is unavailable.
+    pub async fn refresh(&self) -> anyhow::Result<()> {
+        self.load().await.map(drop)
+    }
+
+    /// Describes when the job is due, as in `every 5s` or `0 3 * * * (Europe/Rome)`.
+    #[must_use]
+    pub fn schedule_text(&self) -> String {
+        self.settings.recurrence.to_string()
     }
 
     /// Claims the occurrences while `is_active` returns `true`, until the future is dropped.
@@ -146,6 +164,7 @@ impl Job {
         let mut status = self.status.lock();
         status.last_run = (progress.completed.0 > 0).then_some(progress.completed);
         status.is_failing = progress.failed > progress.completed;
+        status.is_running = progress.is_running;
         status.next_run = self.settings.recurrence.after(progress.claimed);
         Ok(progress)
     }

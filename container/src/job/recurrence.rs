@@ -1,5 +1,6 @@
 //! Computes the occurrences of a job.
 
+use std::fmt;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
@@ -88,6 +89,20 @@ impl Recurrence {
             }
         }
         Some(latest)
+    }
+}
+
+impl fmt::Display for Recurrence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Every(period) => match jiff::SignedDuration::try_from(*period) {
+                Ok(period) => write!(f, "every {period:#}"),
+                Err(_) => write!(f, "every {period:?}"),
+            },
+            Self::Cron(cron, zone) => {
+                write!(f, "{} ({})", cron.as_str(), zone.iana_name().unwrap_or("local time"))
+            }
+        }
     }
 }
 

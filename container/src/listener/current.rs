@@ -8,7 +8,7 @@ tokio::task_local! {
 
 /// A container id that is unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ContainerId(u64);
+pub struct ContainerId(u64);
 
 impl ContainerId {
     pub(crate) fn unique() -> Self {
@@ -18,8 +18,17 @@ impl ContainerId {
 
     /// Returns the id of the container that is running the current handler, or `None` if called outside a
     /// handler.
-    pub(crate) fn current() -> Option<Self> {
+    #[must_use]
+    #[inline]
+    pub fn current() -> Option<Self> {
         CURRENT.try_with(|current| *current).ok()
+    }
+
+    /// Returns the id as a number, which is never 0.
+    #[must_use]
+    #[inline]
+    pub fn number(self) -> u64 {
+        self.0
     }
 
     pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {

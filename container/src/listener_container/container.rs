@@ -303,7 +303,7 @@ impl ListenerContainer {
         }
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.owner.0
     }
 

@@ -16,10 +16,13 @@ mod dispatch;
 mod drain;
 mod error;
 mod failure;
+#[doc(hidden)]
+pub mod inspection;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod observer;
 mod pool;
+mod recorder;
 mod registry;
 mod reply;
 mod report;

@@ -4,7 +4,6 @@
 //! the samples.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -36,7 +35,7 @@ pub struct RecentFailure {
     /// What happened to the message.
     pub outcome: DeliveryOutcome,
     /// The beginning of the error, with its causes.
-    pub error: Arc<str>,
+    pub error: String,
     /// The time spent on the message.
     pub elapsed: Duration,
 }
@@ -44,8 +43,14 @@ pub struct RecentFailure {
 /// A message that this process has returned to the broker for another attempt, and has not seen since.
 #[derive(Clone, Debug)]
 pub struct PendingRetry {
-    /// The failure that it waits after.
-    pub failure: RecentFailure,
+    /// The time of the failure.
+    pub failed_at: Timestamp,
+    /// The `JMSMessageID`.
+    pub message_id: Option<String>,
+    /// The delivery count of the attempt that failed, starting at 1.
+    pub attempt: u32,
+    /// The beginning of the error, with its causes.
+    pub error: String,
     /// The time of the next attempt, without jitter, or `None` if the broker's own policy decides.
     pub due_at: Option<Timestamp>,
 }
@@ -119,7 +124,7 @@ impl Recorder {
     }
 
     #[cold]
-    fn forget_retry(&self, delivery: &Delivery) {
+    pub(super) fn forget_retry(&self, delivery: &Delivery) {
         if let Some(id) = &delivery.headers().message_id {
             self.failures.lock().retries.remove(id);
         }
@@ -135,37 +140,48 @@ impl Recorder {
         Measurement { handled, failed, latencies, last_success: samples.last_success }
     }
 
-    /// Records a failed call. `delay` is the time until the next attempt, if there is one and it is known.
+    /// Records that `delivery` is returned for another attempt, after `delay` if that is known.
+    pub(super) fn on_retry(&self, delivery: &Delivery, error: &str, delay: Option<Duration>) {
+        let Some(id) = delivery.headers().message_id.clone() else { return };
+        let failed_at = self.clock.now();
+        let retry = PendingRetry {
+            failed_at,
+            message_id: delivery.headers().jms_message_id(),
+            attempt: delivery.delivery_count(),
+            error: shorten(error),
+            due_at: delay.map(|delay| failed_at.saturating_add(delay)),
+        };
+        let retries = &mut self.failures.lock().retries;
+        retries.insert(id, retry);
+        if retries.len() > MAX_RETRIES {
+            retries.pop_front();
+        }
+    }
+
+    /// Records a failed call, after [`Self::on_retry`] if the message gets another attempt.
     pub(super) fn on_failed(
         &self,
         delivery: &Delivery,
         started_at: Instant,
-        outcome: DeliveryOutcome,
+        mut outcome: DeliveryOutcome,
         error: &str,
-        delay: Option<Duration>,
     ) {
-        let failure = RecentFailure {
+        let (headers, is_last_attempt) = (delivery.headers(), delivery.is_last_attempt());
+        let mut failures = self.failures.lock();
+        let is_retried = headers.message_id.as_ref().is_some_and(|id| failures.retries.contains_key(id));
+        if outcome == DeliveryOutcome::Redelivered && is_last_attempt && !is_retried {
+            outcome = DeliveryOutcome::DeadLettered;
+        }
+        failures.recent.push_back(RecentFailure {
             at: self.clock.now(),
-            message_id: delivery.headers().jms_message_id(),
+            message_id: headers.jms_message_id(),
             attempt: delivery.delivery_count(),
             outcome,
-            error: error[..error.floor_char_boundary(MAX_ERROR_BYTES)].into(),
+            error: shorten(error),
             elapsed: started_at.elapsed(),
-        };
-        let Failures { recent, retries } = &mut *self.failures.lock();
-        if let Some(id) = &delivery.headers().message_id {
-            retries.remove(id);
-            if outcome == DeliveryOutcome::Redelivered {
-                let due_at = delay.map(|delay| failure.at.saturating_add(delay));
-                retries.insert(id.clone(), PendingRetry { failure: failure.clone(), due_at });
-            }
-        }
-        recent.push_back(failure);
-        if retries.len() > MAX_RETRIES {
-            retries.pop_front();
-        }
-        if recent.len() > MAX_FAILURES {
-            recent.pop_front();
+        });
+        if failures.recent.len() > MAX_FAILURES {
+            failures.recent.pop_front();
         }
     }
 
@@ -179,8 +195,12 @@ impl Recorder {
         let now = self.clock.now();
         let is_current = |retry: &&PendingRetry| match retry.due_at {
             Some(due_at) => now.since(due_at) < DUE_RETRY_LIFETIME,
-            None => now.since(retry.failure.at) < UNDATED_RETRY_LIFETIME,
+            None => now.since(retry.failed_at) < UNDATED_RETRY_LIFETIME,
         };
         self.failures.lock().retries.values().filter(is_current).cloned().collect()
     }
+}
+
+fn shorten(error: &str) -> String {
+    error[..error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()
 }

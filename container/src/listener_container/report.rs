@@ -25,6 +25,8 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
     match report {
         Report::Handled(outcome) => {
             span::record(&job.span, *outcome, None, false);
+            let handled = shared.counters.handled.load(Ordering::Relaxed);
+            shared.recorder.on_handled(job.deliveries(), job.started_at, handled);
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
@@ -38,6 +40,7 @@ pub(super) fn report(shared: &Shared, mut job: Job, report: &Report) {
         Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
         Report::Failed(failure) => {
             span::record(&job.span, failure.outcome, Some(&failure.text), failure.panicked);
+            shared.recorder.on_failed(&job.delivery, job.started_at, failure.outcome, &failure.text);
             if failure.outcome == DeliveryOutcome::Discarded
                 && let Some(destination) = &job.delivery.headers().destination
             {
@@ -144,6 +147,21 @@ pub(super) fn note_local_delay(shared: &Shared, worker: u64, delivery: &Delivery
         _ => return,
     };
     shared.pool().start_local_delay(worker, delay);
+}
+
+/// Tells the recorder whether a failed message will be retried, and when.
+pub(super) fn note_retry(shared: &Shared, delivery: &Delivery, release: &AckKind, is_final: bool) {
+    let (delay, cause) = match release {
+        AckKind::Redelivered { delay, cause } if !is_final => (*delay, cause),
+        _ => return shared.recorder.forget_retry(delivery),
+    };
+    let overrides = shared.settings.redelivery();
+    // Our broker completes the listener's settings with a policy that the client does not know.
+    let is_known = overrides.initial_delay.is_some()
+        || !delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
+    let policy = overrides.apply_to(&RedeliveryPolicy::default());
+    let by_policy = is_known.then(|| policy.delay_after(delivery.delivery_count()));
+    shared.recorder.on_retry(delivery, &cause.text, delay.or(by_policy));
 }
 
 /// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.

@@ -331,6 +331,7 @@ impl<'a> Settler<'a> {
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else { return };
         report::note_local_delay(self.shared, self.worker, &delivery, &kind);
+        report::note_retry(self.shared, &delivery, &kind, is_final);
         let result = self.session().release(&delivery, kind, rolls_back).await;
         match &result {
             Ok(()) if is_final => {

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::chain::Chain;
 use super::connector::Connector;
 use super::pool::{Pool, Summary};
+use super::recorder::Recorder;
 use super::{ContainerSettings, ContainerState, StopReport};
 use crate::listener::current::ContainerId;
 use crate::listener::{ListenerDef, Shutdown};
@@ -25,6 +26,7 @@ pub(super) struct Shared {
     pub(super) settings: ContainerSettings,
     pub(super) connector: Connector,
     pub(super) counters: Counters,
+    pub(super) recorder: Recorder,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
@@ -77,6 +79,7 @@ impl Shared {
             listener,
             connector,
             counters: Counters::default(),
+            recorder: Recorder::new(settings.clock.clone()),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),

@@ -2,7 +2,7 @@
 
 use std::any::type_name;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Destination, Message};
@@ -34,17 +34,29 @@ impl fmt::Debug for SendLayer {
     }
 }
 
+/// Learns where an application sends. Unlike middleware it sees no message, so it costs a handler no copy of its input.
+pub trait SendObserver: fmt::Debug + Send + Sync {
+    /// Called in the sender's task for each message that is about to be sent. It must not block or panic.
+    fn on_send(&self, destination: &Destination);
+}
+
 /// The middleware of an application. Every chain begins with tracing, including the default one. Cloning is cheap.
 #[derive(Clone, Debug, Default)]
 pub struct SendChain {
     layers: Arc<[SendLayer]>,
+    observer: Arc<OnceLock<Arc<dyn SendObserver>>>,
 }
 
 impl SendChain {
     /// Creates a chain that runs `layers` in order.
     #[must_use]
     pub fn new(layers: Vec<SendLayer>) -> Self {
-        Self { layers: layers.into() }
+        Self { layers: layers.into(), observer: Arc::default() }
+    }
+
+    /// Shows the later sends of this chain and its clones to `observer`. Does nothing if the chain already has one.
+    pub fn observe(&self, observer: &Arc<dyn SendObserver>) {
+        self.observer.get_or_init(|| Arc::clone(observer));
     }
 
     /// Returns the inputs of a handler of `deliveries`. They are copied only if there is middleware to read them.
@@ -59,6 +71,9 @@ impl SendChain {
     /// # Errors
     /// Fails if a middleware rejects the message or panics. The caller must not send the message then.
     pub fn run(&self, destination: &Destination, message: &mut Message) -> Result<Span, SendMiddlewareError> {
+        if let Some(observer) = self.observer.get() {
+            observer.on_send(destination);
+        }
         let mut outgoing = Outgoing { destination, message, inputs: &[], span: Span::none() };
         // Tracing is not in `layers`, so that a send without other middleware makes no dynamic call.
         Trace.on_send(&mut outgoing).map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;

@@ -10,7 +10,7 @@ use std::error::Error as StdError;
 use corriere_core::{Destination, Message};
 use tracing::Span;
 
-pub use self::chain::{SendChain, SendLayer};
+pub use self::chain::{SendChain, SendLayer, SendObserver};
 pub use self::inputs::{Inputs, with_current_input};
 pub use self::propagate_headers::PropagateHeaders;
 

@@ -175,6 +175,13 @@ impl JmsTemplate {
         &self.settings.converter
     }
 
+    /// Returns the send middleware.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn send_chain(&self) -> &crate::send_middleware::SendChain {
+        &self.settings.send_chain
+    }
+
     /// Returns a builder for sending a message to `destination`. [`SendBuilder`] has an example.
     pub fn to<D: Into<DestinationRef>>(&self, destination: D) -> SendBuilder<'_, D> {
         SendBuilder::new(self, Some(destination.into()))

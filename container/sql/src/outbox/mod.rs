@@ -9,6 +9,7 @@ pub(crate) mod failover;
 mod holds;
 mod job;
 pub(crate) mod keys;
+mod operations;
 mod publish;
 #[cfg_attr(not(feature = "postgres"), path = "no_queues.rs")]
 mod queues;
@@ -39,6 +40,7 @@ use self::broker_record::{BrokerName, BrokerRecord};
 pub use self::driver::Driver;
 use self::failover::Failover;
 pub use self::keys::MESSAGE_KEY;
+pub use self::operations::FailingRow;
 pub(crate) use self::queues::Queues;
 pub(crate) use self::relay::OutboxOptions;
 use self::relay::Relay;

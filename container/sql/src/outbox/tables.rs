@@ -311,7 +311,8 @@ pub(super) fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
 }
 
-fn duration(millis: i64) -> Duration {
+/// Converts milliseconds to a duration, which is zero if they are negative.
+pub(super) fn duration(millis: i64) -> Duration {
     Duration::from_millis(millis.max(0).unsigned_abs())
 }
 

@@ -40,6 +40,11 @@ pub trait Extension: Sync {
         None
     }
 
+    /// Returns whether this is the console, without which `management.console` is an error.
+    fn is_console(&self) -> bool {
+        false
+    }
+
     /// Lets the extension configure a provider for an application that has no connection factory.
     fn add_default_provider(&self, _configuration: &mut Configuration) {}
 
@@ -142,11 +147,16 @@ pub(crate) fn add_default_provider(configuration: &mut Configuration, problems: 
     configuration.local_provider.is_some()
 }
 
-/// Runs the checks of the extensions, and rejects `management.listen` if none would serve it.
+/// Runs the checks of the extensions, and rejects the keys of `[management]` that none would serve.
 pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
     let extensions = linked();
     for extension in &extensions {
         extension.check(plan, problems);
+    }
+    let console = &plan.configuration.management.console;
+    if console.value && !extensions.iter().any(|extension| extension.is_console()) {
+        let reason = format!("this key {}", cargo_feature::required("console"));
+        problems.push(ConfigError::Invalid { location: console.location.clone(), reason });
     }
     let is_served = extensions.iter().any(|extension| extension.phase() == Phase::Management);
     if !is_served && let Some(listen) = &plan.configuration.management.listen {

@@ -44,6 +44,15 @@ pub struct PlannedListener {
     pub(crate) job: Option<JobSettings>,
 }
 
+impl PlannedListener {
+    /// Returns whether the listener is a recurring job.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_job(&self) -> bool {
+        self.job.is_some()
+    }
+}
+
 impl fmt::Display for PlannedListener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { listener, container, connection_factory, settings, .. } = self;

@@ -60,7 +60,9 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(broker.admin.is_some().to_string());
     effective_settings.push(format!("{} {:?}", broker.standby, broker.lock_acquire_interval));
     effective_settings.push(format!("{:?}", broker.replication.as_ref().map(|it| &it.value)));
-    effective_settings.push(format!("{:?}", configuration.management.health_timeout));
+    let management = &configuration.management;
+    effective_settings.push(format!("{:?}", management.health_timeout));
+    effective_settings.push(format!("{} {}", management.console.value, management.console_read_only));
     effective_settings.push(format!("{:?}", broker_settings(&broker)));
     effective_settings.push(format!("{:?}", journal_options(&broker, Path::new("data"))));
     effective_settings.push(format!("{} {:?}", broker.store.journaled, broker.store.lease_duration));

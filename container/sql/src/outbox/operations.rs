@@ -1,0 +1,94 @@
+//! What an operator can see of the rows that cannot be published, and do to them.
+
+use std::time::Duration;
+
+use corriere_core::codec::message::decode_message;
+use corriere_core::{DiscardReason, Message};
+use corriere_database::SqlError;
+use sqlx::Row;
+use sqlx::any::AnyRow;
+
+use super::Outbox;
+use super::keys::text;
+use super::tables::duration;
+
+const MAX_LISTED_ROWS: usize = 100;
+
+/// A row of the outbox that the relay has failed to publish.
+#[derive(Clone, Debug)]
+pub struct FailingRow {
+    /// The primary key.
+    pub id: i64,
+    /// The destination, such as `queue://orders`.
+    pub destination: String,
+    /// Whether later rows of its group wait behind it.
+    pub is_grouped: bool,
+    /// The number of failed attempts.
+    pub attempts: u64,
+    /// The error of the latest attempt.
+    pub error: String,
+    /// The time since the row was written.
+    pub age: Duration,
+    /// The time until the next attempt.
+    pub retry_in: Duration,
+}
+
+/// All methods fail if the database is unavailable.
+#[doc(hidden)]
+impl Outbox {
+    /// Returns the 100 oldest failing rows.
+    pub async fn failing_rows(&self) -> Result<Vec<FailingRow>, SqlError> {
+        let select = format!(
+            "SELECT id, destination, message_group, attempts, COALESCE(last_error, ''), {{now}} - created_at, \
+             retry_at - {{now}} FROM corriere_outbox WHERE attempts > 0 ORDER BY id LIMIT {MAX_LISTED_ROWS}"
+        );
+        let rows = sqlx::query(self.dialect().sql(&select)).fetch_all(&self.relay.writers).await;
+        let rows = rows.and_then(|rows| rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>());
+        rows.map_err(self.relay.source.error("query"))
+    }
+
+    /// Returns the message of a failing row, or `None` if there is no such row or it is corrupt.
+    pub async fn failing_message(&self, id: i64) -> Result<Option<Message>, SqlError> {
+        let select = self.dialect().sql("SELECT message FROM corriere_outbox WHERE id = ? AND attempts > 0");
+        let found =
+            sqlx::query_scalar::<_, Vec<u8>>(select).bind(id).fetch_optional(&self.relay.writers).await;
+        let encoded = found.map_err(self.relay.source.error("query"))?;
+        Ok(encoded.and_then(|encoded| decode_message(&encoded.into())))
+    }
+
+    /// Makes a failing row due now. Returns `false` if there is no such row.
+    pub async fn retry_row(&self, id: i64) -> Result<bool, SqlError> {
+        let is_found = self.change_row("UPDATE corriere_outbox SET retry_at = 0", id).await?;
+        self.wake();
+        Ok(is_found)
+    }
+
+    /// Deletes a failing row, which lets the rest of its group pass. A relay that is sending the row at this moment may still
+    /// publish it. Returns `false` if there is no such row.
+    pub async fn discard_row(&self, id: i64) -> Result<bool, SqlError> {
+        let is_found = self.change_row("DELETE FROM corriere_outbox", id).await?;
+        if is_found {
+            DiscardReason::Purged.count(1);
+            self.wake();
+        }
+        Ok(is_found)
+    }
+
+    async fn change_row(&self, statement: &str, id: i64) -> Result<bool, SqlError> {
+        let statement = self.dialect().sql(&format!("{statement} WHERE id = ? AND attempts > 0"));
+        let result = sqlx::query(statement).bind(id).execute(&self.relay.writers).await;
+        Ok(result.map_err(self.relay.source.error("write to"))?.rows_affected() > 0)
+    }
+}
+
+fn read_row(row: &AnyRow) -> sqlx::Result<FailingRow> {
+    Ok(FailingRow {
+        id: row.try_get(0)?,
+        destination: text(row, 1)?,
+        is_grouped: !text(row, 2)?.is_empty(),
+        attempts: row.try_get::<i64, _>(3)?.unsigned_abs(),
+        error: text(row, 4)?,
+        age: duration(row.try_get(5)?),
+        retry_in: duration(row.try_get(6)?),
+    })
+}
