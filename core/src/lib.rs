@@ -34,6 +34,8 @@ pub mod collections;
 #[doc(hidden)]
 pub mod dead_letter;
 #[doc(hidden)]
+pub mod identity;
+#[doc(hidden)]
 pub mod log;
 #[doc(hidden)]
 pub mod nearest;

@@ -8,13 +8,13 @@ use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Destination, Error, SendOptions};
+use corriere_core::{ConnectionFactory, Destination, Error, SendOptions, identity};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::http_client::get;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::rabbitmq::{RabbitMq, free_port};
 use futures_util::future::join_all;
-use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
+use lapin::options::{BasicGetOptions, BasicPublishOptions, QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{
@@ -94,6 +94,32 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
     let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn copies_of_a_message_are_duplicates_only_in_the_queue_that_it_was_sent_to() {
+    let peer = Peer::rabbitmq();
+    let (source, target, session) = (peer.queue("source"), peer.queue("target"), peer.session(Auto).await);
+    let copies = or_timeout(session.create_consumer(&target)).await.unwrap();
+    peer.send_numbered(&source, 1).await;
+    let channel = raw_channel(&peer).await;
+    let original = channel.basic_get(source.name().into(), BasicGetOptions { no_ack: true }).await;
+    let original = original.unwrap().unwrap().delivery;
+    for queue in [&source, &source, &target, &target] {
+        let (options, properties) = (BasicPublishOptions::default(), original.properties.clone());
+        channel
+            .basic_publish("".into(), queue.name().into(), options, &original.data, properties)
+            .await
+            .unwrap();
+    }
+
+    let repetitions = or_timeout(session.create_consumer(&source)).await.unwrap();
+    for (consumer, are_duplicates) in [(repetitions, true), (copies, false)] {
+        let (first, second) = (next(&consumer).await, next(&consumer).await);
+        assert_eq!(identity::of(&first).unwrap() == identity::of(&second).unwrap(), are_duplicates);
+        assert_eq!(first.headers().jms_message_id(), second.headers().jms_message_id());
+    }
 }
 
 #[tokio::test]

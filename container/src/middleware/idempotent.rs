@@ -4,13 +4,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::DiscardReason;
-use corriere_core::Message;
+use corriere_core::{Message, identity};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::key_store::KeyStore;
-use super::layer::{Middleware, Next};
+use super::layer::{Middleware, Next, record_duplicate};
 use crate::listener::{Invocation, ListenerError, OrListenerError, Outcome};
 
 /// Middleware that skips a message if the listener has already processed another message with the same
@@ -29,7 +28,7 @@ impl IdempotentConsumer {
 
     fn key(&self, message: &Message) -> Result<String, ListenerError> {
         let key = match self.key_name.as_str() {
-            "JMSMessageID" => message.original_id(),
+            "JMSMessageID" => identity::of(message),
             "JMSCorrelationID" => message.headers().correlation_id.as_deref().map(str::to_owned),
             property => message.property::<String>(property).or_dead_letter()?,
         };
@@ -52,8 +51,7 @@ impl IdempotentConsumer {
             if !self.store.contains(listener, key).await? && new_keys.insert(key.clone()) {
                 new_deliveries.push(delivery.clone());
             } else {
-                DiscardReason::Duplicate.count(1);
-                tracing::debug!(listener, key, "skipping a duplicate message");
+                record_duplicate(listener, delivery);
             }
         }
         if new_deliveries.is_empty() {

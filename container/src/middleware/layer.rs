@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::panic::catch_panic;
-use corriere_core::{DiscardReason, Timestamp};
+use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::beans::Upcast;
 use crate::listener::{Invocation, ListenerDef, Outcome};
@@ -111,13 +111,20 @@ impl<'a> Next<'a> {
         let Outcome::Failed(error) = &outcome else { return outcome };
         invocation.roll_back_participants();
         if error.is_duplicate() && invocation.deliveries().len() == 1 {
-            DiscardReason::Duplicate.count(1);
-            tracing::debug!(listener = invocation.listener(), "skipping a duplicate message");
+            record_duplicate(invocation.listener(), invocation.message());
             invocation.was_duplicate = true;
             return Outcome::DONE;
         }
         outcome
     }
+}
+
+/// Counts and logs a message that `listener` skips because it has already processed it.
+pub(super) fn record_duplicate(listener: &str, message: &Message) {
+    let headers = message.headers();
+    let destination = headers.destination.as_ref().map(ToString::to_string).unwrap_or_default();
+    DiscardReason::Duplicate.record(destination, 1);
+    tracing::debug!(listener, message_id = headers.jms_message_id(), "skipping a duplicate message");
 }
 
 impl fmt::Debug for Next<'_> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::{
-    Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value,
+    Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value, identity,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
@@ -24,6 +24,8 @@ pub const REPLY_TO: &str = "jms-reply-to";
 pub const TIMESTAMP: &str = "jms-timestamp";
 /// The header for the time at which the message expires, in milliseconds since 1970.
 pub const EXPIRATION: &str = "jms-expiration";
+/// The header for the name of the destination that the ids were written for. Elsewhere they do not identify the message.
+pub const DESTINATION: &str = "jms-destination";
 const PRESERVED_ID: &str = "jms-preserved-id";
 const MESSAGE_TYPE: &str = "jms-type";
 const PRIORITY: &str = "jms-priority";
@@ -53,7 +55,7 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// Encodes everything but the destination and the delivery count of `message`.
+/// Encodes everything but the delivery count of `message`.
 #[must_use]
 pub fn encode(message: &Message) -> Record {
     let mut writer = HeaderWriter::default();
@@ -69,7 +71,8 @@ pub fn encode(message: &Message) -> Record {
 /// Decodes a message. This cannot fail, because whatever is malformed remains a string or bytes.
 ///
 /// A message of another client has no id and the timestamp 0, so the provider should set both. Its body is text if its
-/// content type is `text/*`, JSON or XML, and bytes otherwise.
+/// content type is `text/*`, JSON or XML, and bytes otherwise. A message whose headers another program has copied from a
+/// different [`DESTINATION`] has no id either.
 #[must_use]
 pub fn decode<'a>(
     destination: Destination,
@@ -117,6 +120,9 @@ pub fn decode<'a>(
         Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
+    if let Some(written_for) = message.properties_mut_unchecked().remove(DESTINATION) {
+        identity::disown_if_copied(&mut message, written_for.as_str().unwrap_or_default());
+    }
     message
 }
 
@@ -155,6 +161,7 @@ impl HeaderWriter {
     fn write_jms_headers(&mut self, headers: &Headers) {
         self.write_text(TIMESTAMP, headers.timestamp.0.to_string());
         for (name, text) in [
+            (DESTINATION, headers.destination.as_ref().map(|to| to.name().to_owned())),
             (MESSAGE_ID, headers.message_id.as_ref().map(ToString::to_string)),
             (PRESERVED_ID, headers.preserved_id.as_deref().map(str::to_owned)),
             (CORRELATION_ID, headers.correlation_id.as_deref().map(str::to_owned)),

@@ -3,7 +3,8 @@
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::provider::ProviderError;
 use corriere_core::{
-    Body, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp, Value,
+    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp,
+    Value, identity,
 };
 use lapin::BasicProperties;
 use lapin::types::generation::{gen_field_array, gen_field_table};
@@ -17,6 +18,8 @@ use crate::names::{self, short};
 const BODY_TYPE: &str = "x-jms-body";
 const TIMESTAMP: &str = "x-jms-timestamp";
 const EXPIRATION: &str = "x-jms-expiration";
+/// The name of the destination that the message id was written for.
+const DESTINATION: &str = "x-jms-destination";
 /// The header in which a quorum queue reports how often a message was requeued.
 const DELIVERY_COUNT: &str = "x-delivery-count";
 /// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of `basic.nack`.
@@ -64,6 +67,7 @@ pub(crate) fn encode(destination: &Destination, message: &Message) -> Result<Out
     }
     table.insert(BODY_TYPE.into(), string(body_type));
     table.insert(TIMESTAMP.into(), millis(headers.timestamp));
+    table.insert(DESTINATION.into(), string(destination.name()));
 
     let mut properties = BasicProperties::default()
         .with_delivery_mode(if headers.is_persistent() { PERSISTENT } else { TRANSIENT })
@@ -132,6 +136,13 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     headers.correlation_id = text(properties.correlation_id()).map(Into::into);
     headers.message_type = text(properties.kind()).map(Into::into);
     headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
+    if let Some(written_for) = message.properties_mut_unchecked().remove(DESTINATION)
+        && identity::disown_if_copied(&mut message, written_for.as_str().unwrap_or_default())
+    {
+        // A queue has no positions, so a requeued copy cannot be told from a second one.
+        let producer = ConnectionId::unique().as_str().into();
+        message.headers_mut().message_id = Some(MessageId { producer, sequence: 1 });
+    }
     message
 }
 

@@ -6,6 +6,7 @@ use corriere::listener::Outcome;
 use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_core::DiscardReason;
 
 use crate::listeners::support::{Log, json, queue, text_of, text_property, wait_until};
 
@@ -247,6 +248,21 @@ async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_t
         let reply = replies.next().await.unwrap().unwrap();
         assert_eq!(reply.headers().correlation_id.as_deref(), Some("ID:AMQP_ULONG:1"));
     }
+}
+
+#[corriere::test]
+async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_copied_key(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+    let (app, skipped) = (app.start().await, DiscardReason::Duplicate.total());
+    for text in ["a", "a", "b"] {
+        let mut message = json(text);
+        message.set_property("corriereMessageKey", "row 1").unwrap();
+        app.send_message("in", &message).await;
+        app.idle().await;
+    }
+    assert_eq!([app.take_one::<String>("out").await, app.take_one::<String>("out").await], ["a", "b"]);
+    app.is_empty("out");
+    assert!(DiscardReason::Duplicate.total() > skipped);
 }
 
 #[async_trait]

@@ -72,12 +72,25 @@ pub(crate) async fn duplicates_are_skipped_until_the_key_expires(url: &str) {
 
     fixture
         .pool
-        .execute("UPDATE corriere_inbox SET processed_at = 1 WHERE message_key = 'queue://orders a'")
+        .execute("UPDATE corriere_inbox SET processed_at = 1 WHERE substr(message_key, 1, 17) = 'queue://orders a '")
         .await
         .unwrap();
     fixture.wait_for_count("corriere_inbox", 3).await;
     send_all().await;
     assert_eq!(fixture.effects().await, [0, 0, 1, 2, 3]);
+    fixture.app.stop().await;
+}
+
+/// A splitter on any broker copies the key to each part.
+pub(crate) async fn messages_that_share_only_their_key_are_all_handled(url: &str) {
+    let listener = ListenerDef::new("record", record).queue("orders");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+    for (group, id) in [("a", 1), ("a", 2), ("b", 2), ("a", 2)] {
+        let part = fixture.template.to("orders").property(MESSAGE_KEY, "copied").group(group);
+        part.convert_and_send(&id).await.unwrap();
+    }
+    fixture.wait_until_consumed("orders").await;
+    assert_eq!(fixture.effects().await, [1, 2, 2]);
     fixture.app.stop().await;
 }
 

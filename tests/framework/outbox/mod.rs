@@ -36,6 +36,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     crate::jobs::runs_of_two_instances_do_not_overlap(&create("jobs")).await;
     inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
     inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;
+    inbox::messages_that_share_only_their_key_are_all_handled(&create("parts")).await;
     inbox::batch_skips_only_its_duplicates(&create("batch")).await;
     #[cfg(unix)]
     crashes::each_order_has_one_effect_after_a_kill_at_any_step(&create("crashes")).await;

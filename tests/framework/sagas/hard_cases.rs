@@ -139,8 +139,10 @@ pub(super) async fn duplicates_and_late_messages_change_nothing(url: &str) {
     send_with_key().await;
     app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
     send_with_key().await;
-    app.send(ENTRIES, &action("a", Action::Complete)).await;
-    assert_eq!(totals(&app).await, [1, 11, 12]);
+    // Another body makes it another message, whatever its key says.
+    app.template().to(ENTRIES).property(MESSAGE_KEY, "once").convert_and_send(&entry("a", 0)).await.unwrap();
+    app.idle().await.send(ENTRIES, &action("a", Action::Complete)).await;
+    assert_eq!(totals(&app).await, [1, 11, 11, 12]);
     assert!(app.is_saga_completed::<Tally>("a").await);
 
     app.send(OPENINGS, &entry("a", 100)).await;
@@ -240,11 +242,13 @@ pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url:
     app.send(OPENINGS, &entry("a", 1)).await;
     assert_eq!(app.take_one(TOTALS).await, 1);
 
+    // The first copy fails, because the table that it writes to is missing.
     let with_key = || app.template().to(ENTRIES).property(MESSAGE_KEY, "once");
-    with_key().convert_and_send(&action("a", Action::Panic)).await.unwrap();
+    with_key().convert_and_send(&action("a", Action::Write)).await.unwrap();
     or_timeout(barrier.wait()).await;
-    with_key().convert_and_send(&entry("a", 10)).await.unwrap();
-    assert_eq!(app.take_one(TOTALS).await, 11);
+    app.bean::<AnyPool>("db").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+    with_key().convert_and_send(&action("a", Action::Write)).await.unwrap();
+    assert_eq!(app.take_one(TOTALS).await, 2);
     barrier.wait().await;
     assert_eq!(count(app.idle().await, "corriere_saga WHERE status = 'running'").await, 1);
 }

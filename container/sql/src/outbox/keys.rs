@@ -1,26 +1,17 @@
 //! The keys that identify a message and its group in the database.
 
-use corriere_core::Message;
+pub use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::message::{BINARY_KEY, GROUP_ID};
+use corriere_core::{Message, identity};
 use sha2::{Digest, Sha256};
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
-/// The name of the message property that holds an outbox row's key. If a row is published twice, the two
-/// messages have different `JMSMessageID`s but the same key.
-pub const MESSAGE_KEY: &str = "corriereMessageKey";
-
 const MAX_KEY_BYTES: usize = 255;
 
-/// Returns the deduplication key of `message`. The key combines the destination with the `MESSAGE_KEY`
-/// property, or with `Message::original_id` if that property is not set.
+/// Returns the identity of `message` in a form that fits the inbox's key column.
 pub(crate) fn inbox_key(message: &Message) -> Option<String> {
-    message_key(message).map(|key| scoped(message, &key))
-}
-
-/// Returns the part of the deduplication key that does not depend on the destination.
-pub(crate) fn message_key(message: &Message) -> Option<String> {
-    property(message, MESSAGE_KEY).or_else(|| message.original_id())
+    identity::of(message).map(bounded)
 }
 
 /// Returns the key of the rows that must be published in order with `message`: those of its group or binary key, or else

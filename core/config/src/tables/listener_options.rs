@@ -101,7 +101,8 @@ pub struct CircuitBreakerSettings {
 #[derive(Clone, Debug, Table)]
 #[table(default)]
 pub struct IdempotentSettings {
-    /// The source of the key: `JMSMessageID`, `JMSCorrelationID` or a property name.
+    /// The source of the key: `JMSMessageID`, `JMSCorrelationID` or a property name. `JMSMessageID` recognises a
+    /// duplicate as the inbox does, by its id, destination, group and body.
     #[key(default = "JMSMessageID", expects = "a header or property name")]
     pub key: String,
     /// The bean that stores processed keys. By default, the keys are stored in memory.

@@ -2,7 +2,7 @@
 
 use corriere_core::message::GROUP_ID;
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
-use corriere_core::{Message, Properties, Value, dead_letter};
+use corriere_core::{Message, Properties, Value, dead_letter, identity};
 
 use crate::outbox::keys;
 
@@ -87,7 +87,7 @@ fn reply_correlation_id(message: &Message) -> Option<String> {
 /// Returns the deduplication key of `message`. It includes the destination, because a method with a wildcard or a list
 /// receives a copy of one send from each matching destination.
 pub(super) fn deduplication_key(message: &Message) -> Option<String> {
-    keys::message_key(message).map(|key| format!("{} {key}", source(message)))
+    identity::at(message, &source(message))
 }
 
 /// Returns the destination from which `message` first reached its method. A copy can return through another.

@@ -3,7 +3,7 @@
 use corriere_core::client::set_send_headers;
 use corriere_core::codec::message::decode_message;
 use corriere_core::id::ConnectionId;
-use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp};
+use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, identity};
 use corriere_database::{Dialect, column};
 use sqlx::{Any, AnyConnection, Row};
 
@@ -432,7 +432,7 @@ impl Instance {
         self.dequeue(message);
         self.stop_resending_timeout(method, message);
         if self.record.failed.len() < MAX_FAILED_MESSAGES {
-            let (name, message_key) = (failed_row(method, message), keys::message_key(message));
+            let (name, message_key) = (failed_row(method, message), identity::sender_key(message));
             self.hold(name.clone(), NEVER, method, queue, message.clone(), &message_key.unwrap_or_default())?;
             self.record.failed.push(name);
         }
