@@ -1,9 +1,13 @@
 //! TLS for the HTTP client `ureq`.
 
+use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use corriere_core::provider::TlsFiles;
 use rustls::pki_types::CertificateDer;
+use ureq::Agent;
+use ureq::http::Uri;
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
 use super::pem::{self, TlsError};
@@ -39,4 +43,33 @@ fn private_key(path: &Path) -> Result<PrivateKey<'static>, TlsError> {
     let text = std::fs::read(path).map_err(|error| pem::file_error(path, error))?;
     // Parse errors can quote the file.
     PrivateKey::from_pem(&text).map_err(|_| pem::file_error(path, "expected a private key in PEM format"))
+}
+
+/// Returns the host of an `http://` or `https://` URL. Returns `None` for anything else, and for a URL with a user or a
+/// password, which errors could reveal.
+#[must_use]
+pub fn http_host(url: &str) -> Option<String> {
+    let uri = url.parse::<Uri>().ok()?;
+    let authority = uri.authority()?;
+    let is_valid = matches!(uri.scheme_str(), Some("http" | "https")) && !authority.as_str().contains('@');
+    is_valid.then(|| authority.host().to_owned())
+}
+
+/// Builds a client for requests to `url` that carry credentials. It follows no redirects, and returns a response of any
+/// status. Blocks while it reads the PEM files.
+///
+/// # Errors
+/// See [`https_config`].
+pub fn http_agent(url: &str, files: &TlsFiles, timeout: Duration) -> Result<Agent, TlsError> {
+    let mut config = Agent::config_builder()
+        .tls_config(https_config(files)?)
+        .timeout_global(Some(timeout))
+        .http_status_as_error(false)
+        .max_redirects(0);
+    let host = http_host(url).unwrap_or_default();
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    if host == "localhost" || address.is_ok_and(|address| address.is_loopback()) {
+        config = config.proxy(None);
+    }
+    Ok(config.build().into())
 }

@@ -13,5 +13,5 @@ pub mod pem;
 
 pub use client::{client_config, connect, load};
 #[cfg(feature = "https")]
-pub use https::https_config;
+pub use https::{http_agent, http_host, https_config};
 pub use pem::TlsError;

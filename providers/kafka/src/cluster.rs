@@ -1,6 +1,7 @@
 //! A connection's producer, and its requests for metadata and administration.
 
 use std::collections::HashSet;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use corriere_core::provider::{ConnectOptions, ProviderError};
 use corriere_provider_kit::invalid_destination;
 use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
-use rdkafka::client::DefaultClientContext;
+use rdkafka::client::{DefaultClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
@@ -18,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::blocking::{self, Detached};
+use crate::oauth::{self, AdminRequest, Tokens};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
 use crate::{error, names};
 
@@ -52,6 +54,7 @@ pub(crate) enum GroupDeletion {
 pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
+    pub(crate) tokens: Option<Arc<Tokens>>,
     pub(crate) producer: Detached<ThreadedProducer<ProducerEvents>>,
     /// The topics that have been declared or looked up.
     known_topics: Mutex<HashSet<String>>,
@@ -64,6 +67,7 @@ impl Cluster {
         options: &ConnectOptions,
     ) -> Result<Arc<Self>, ProviderError> {
         let properties = settings.properties(options).await?;
+        let tokens = settings.tokens(options).await?;
         let mut unlimited = properties.clone();
         // The link checks the size itself, because the limit must not apply to dead letters.
         unlimited.set("message.max.bytes", "1000000000");
@@ -72,10 +76,12 @@ impl Cluster {
             unlimited.set("batch.size", settings.max_record_bytes.min(DEFAULT_MAX_RECORD_BYTES).to_string());
         }
         let (sender, errors) = mpsc::unbounded_channel();
-        let create = move || unlimited.create_with_context(ProducerEvents(sender)).map(Detached::new);
+        let events = ProducerEvents(sender, tokens.clone());
+        let create = move || unlimited.create_with_context(events).map(Detached::new);
         let producer =
             blocking::run(create).await.map_err(|error| settings.unreachable(error.to_string()))?;
-        let cluster = Arc::new(Self { settings, properties, producer, known_topics: Mutex::default() });
+        let cluster =
+            Arc::new(Self { settings, properties, tokens, producer, known_topics: Mutex::default() });
         tokio::select! {
             result = retry(|| cluster.probe()) => {
                 result.map_err(|error| cluster.settings.unreachable(error.to_string()))?;
@@ -96,6 +102,9 @@ impl Cluster {
             match error::code(&error) {
                 // A node that fails during the login has not rejected the credentials.
                 Some(Code::Authentication) if !reason.contains("Local: ") => {
+                    if let Some(tokens) = &self.tokens {
+                        tokens.on_rejected();
+                    }
                     return ProviderError::Security { reason };
                 }
                 Some(Code::AllBrokersDown) => {
@@ -237,7 +246,7 @@ impl Cluster {
         self.look_up(topic).await?.ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))
     }
 
-    async fn create_topic(&self, name: &str, is_temporary: bool) -> KafkaResult<()> {
+    async fn create_topic(self: &Arc<Self>, name: &str, is_temporary: bool) -> KafkaResult<()> {
         let mut limit = self.settings.max_record_bytes;
         let partitions = self.settings.partitions.unwrap_or(BROKER_DEFAULT);
         let mut topic = NewTopic::new(name, partitions, TopicReplication::Fixed(BROKER_DEFAULT));
@@ -252,29 +261,49 @@ impl Cluster {
         if limit > DEFAULT_MAX_RECORD_BYTES {
             topic = topic.set("max.message.bytes", &batch_limit);
         }
-        let (admin, options) = self.admin().await?;
-        match only_result(admin.create_topics([&topic], &options).await?) {
+        match self.administer(AdminRequest::CreateTopic(&topic)).await {
             Err(KafkaError::AdminOp(Code::TopicAlreadyExists)) => Ok(()),
             result => result,
         }
     }
 
-    pub(crate) async fn delete_topic(&self, topic: &str) -> KafkaResult<()> {
-        let (admin, options) = self.admin().await?;
-        match only_result(admin.delete_topics(&[topic], &options).await?) {
+    pub(crate) async fn delete_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<()> {
+        match self.administer(AdminRequest::DeleteTopic(topic)).await {
             Err(KafkaError::AdminOp(Code::UnknownTopicOrPartition)) => Ok(()),
             result => result,
         }
     }
 
-    pub(crate) async fn delete_group(&self, group: &str) -> KafkaResult<GroupDeletion> {
-        let (admin, options) = self.admin().await?;
-        match only_result(admin.delete_groups(&[group], &options).await?) {
+    pub(crate) async fn delete_group(self: &Arc<Self>, group: &str) -> KafkaResult<GroupDeletion> {
+        match self.administer(AdminRequest::DeleteGroup(group)).await {
             Ok(()) => Ok(GroupDeletion::Deleted),
             Err(KafkaError::AdminOp(Code::GroupIdNotFound)) => Ok(GroupDeletion::NotFound),
             Err(KafkaError::AdminOp(Code::NonEmptyGroup)) => Ok(GroupDeletion::InUse),
             Err(error) => Err(error),
         }
+    }
+
+    async fn administer(self: &Arc<Self>, request: AdminRequest<'_>) -> KafkaResult<()> {
+        if let Some(tokens) = &self.tokens {
+            let nodes = self.nodes().await?;
+            return Box::pin(oauth::administer(tokens, &self.properties, &nodes, request)).await;
+        }
+        let (admin, options) = self.admin().await?;
+        only_result(match request {
+            AdminRequest::CreateTopic(topic) => admin.create_topics([topic], &options).await?,
+            AdminRequest::DeleteTopic(topic) => admin.delete_topics(&[topic], &options).await?,
+            AdminRequest::DeleteGroup(group) => admin.delete_groups(&[group], &options).await?,
+        })
+    }
+
+    /// Returns the host and the port of each node.
+    async fn nodes(self: &Arc<Self>) -> KafkaResult<Vec<(String, u16)>> {
+        let cluster = Arc::clone(self);
+        blocking::run(move || {
+            let metadata = cluster.producer.client().fetch_metadata(Some(PROBE_TOPIC), REQUEST_TIMEOUT)?;
+            Ok(metadata.brokers().iter().map(|node| (node.host().to_owned(), node.port() as u16)).collect())
+        })
+        .await
     }
 
     /// Creates a client for one request. Such requests are too rare to keep its threads and sockets.
@@ -312,9 +341,15 @@ pub(crate) async fn retry<T, F: Future<Output = KafkaResult<T>>>(request: impl F
 }
 
 /// The producer's callbacks. The channel carries its errors until the connection is established.
-pub(crate) struct ProducerEvents(mpsc::UnboundedSender<(KafkaError, String)>);
+pub(crate) struct ProducerEvents(mpsc::UnboundedSender<(KafkaError, String)>, Option<Arc<Tokens>>);
 
 impl ClientContext for ProducerEvents {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _config: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        oauth::hand_over(self.1.as_deref())
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         // The application itself reports why an attempt to connect has failed.
         let level = if self.0.is_closed() { level } else { RDKafkaLogLevel::Debug };

@@ -12,6 +12,7 @@ mod cluster;
 mod error;
 mod link;
 mod names;
+mod oauth;
 mod receiver;
 mod record;
 mod settings;

@@ -53,6 +53,10 @@ impl KafkaLink {
             let reason = watched.wait_for_outage().await;
             connection.fail(&reason);
         });
+        if let Some(tokens) = cluster.tokens.clone() {
+            let connection = Arc::clone(&context);
+            context.spawn(async move { connection.fail(&tokens.keep_fresh().await.to_string()) });
+        }
         Ok(Self { context, cluster, temporary_topics: Mutex::default() })
     }
 

@@ -1,6 +1,7 @@
 //! Parses `kafka:` URLs, and builds the properties of the clients.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, ProviderError};
@@ -9,6 +10,8 @@ use corriere_provider_kit::split_options;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
+
+use crate::oauth::{self, Endpoint, Tokens};
 
 pub(crate) const SCHEME: &str = "kafka";
 pub(crate) const TLS_SCHEME: &str = "kafka+ssl";
@@ -70,6 +73,7 @@ pub(crate) struct Settings {
     url: String,
     is_tls: bool,
     properties: ClientConfig,
+    token_endpoint: Endpoint,
     /// Whether missing topics are created. Default: `true`.
     pub(crate) creates_topics: bool,
     /// The number of partitions of a created topic. Default: the broker's `num.partitions`.
@@ -103,6 +107,7 @@ impl Settings {
             url,
             is_tls: scheme == TLS_SCHEME,
             properties,
+            token_endpoint: Endpoint::default(),
             creates_topics: true,
             partitions: None,
             start: None,
@@ -117,6 +122,14 @@ impl Settings {
                     reason,
                 });
             }
+        }
+        if let Err(reason) = settings.token_endpoint.check(settings.uses_tokens()) {
+            let option = "kafka.sasl.oauthbearer.token.endpoint.url".to_owned();
+            return Err(ProviderError::InvalidOption {
+                url: settings.url,
+                option,
+                reason: reason.to_owned(),
+            });
         }
         Ok(settings)
     }
@@ -139,6 +152,7 @@ impl Settings {
             "group.id" if value.is_empty() => return Err("expected a name".to_owned()),
             "group.id" => self.queue_group = Some(value.to_owned()),
             "message.max.bytes" => self.max_record_bytes = parse_positive(value)? as usize,
+            _ if Endpoint::has_option(name) => self.token_endpoint.set(name, value)?,
             _ => match self.properties.set(name, value).create_native_config() {
                 Ok(_) => {}
                 // The whole error would include the value, which may be a secret.
@@ -149,12 +163,28 @@ impl Settings {
         Ok(())
     }
 
+    fn uses_tokens(&self) -> bool {
+        self.properties.get("sasl.mechanism") == Some(oauth::MECHANISM)
+    }
+
+    /// Returns the tokens with which the clients of one connection log in, if they use tokens.
+    pub(crate) async fn tokens(
+        &self,
+        options: &ConnectOptions,
+    ) -> Result<Option<Arc<Tokens>>, ProviderError> {
+        if !self.uses_tokens() {
+            return Ok(None);
+        }
+        Tokens::of(&self.token_endpoint, options).await.map(Some)
+    }
+
     /// Returns the properties of one connection's clients, with its current credentials.
     pub(crate) async fn properties(&self, options: &ConnectOptions) -> Result<ClientConfig, ProviderError> {
         let mut properties = self.properties.clone();
-        let password = options.current_password().await?;
+        let password = if self.uses_tokens() { None } else { options.current_password().await? };
         let mechanism = self.properties.get("sasl.mechanism");
         let has_login = match (&options.user, password) {
+            _ if self.uses_tokens() => true,
             (Some(user), Some(password)) => {
                 properties
                     .set("sasl.mechanism", mechanism.unwrap_or("PLAIN"))

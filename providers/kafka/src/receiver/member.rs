@@ -1,11 +1,13 @@
 //! Membership in a consumer group: rebalances, start positions and commits.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, RebalanceProtocol};
@@ -19,6 +21,7 @@ use super::checkpoint::Checkpoint;
 use crate::blocking::{self, Detached};
 use crate::cluster::REQUEST_TIMEOUT;
 use crate::error;
+use crate::oauth::{self, Tokens};
 use crate::settings::Start;
 
 /// Checkpoints by partition.
@@ -41,12 +44,18 @@ impl Member {
     /// Creates a consumer that notifies `wake` when it has a record or an event.
     pub(super) async fn create(
         properties: ClientConfig,
+        tokens: Option<Arc<Tokens>>,
         topic: String,
         wake: Arc<Notify>,
     ) -> KafkaResult<Detached<Self>> {
         blocking::run(move || {
-            let events = Events { wake: Arc::clone(&wake), ..Events::default() };
+            let uses_tokens = tokens.is_some();
+            let events = Events { wake: Arc::clone(&wake), tokens, ..Events::default() };
             let mut consumer: BaseConsumer<Events> = properties.create_with_context(events)?;
+            if uses_tokens {
+                // The first event asks for the token, without which no request would be sent.
+                drop(consumer.poll(Duration::ZERO));
+            }
             consumer.set_nonempty_callback(move || wake.notify_one());
             Ok(Detached::new(Self { consumer: Arc::new(consumer), topic }))
         })
@@ -230,6 +239,7 @@ pub(super) struct Events {
     wake: Arc<Notify>,
     rebalances: Mutex<VecDeque<Rebalance>>,
     is_closing: AtomicBool,
+    tokens: Option<Arc<Tokens>>,
 }
 
 impl Events {
@@ -240,6 +250,13 @@ impl Events {
 }
 
 impl ClientContext for Events {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _config: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        self.wake.notify_one();
+        oauth::hand_over(self.tokens.as_deref())
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         error::log(level, facility, text);
         self.wake.notify_one();

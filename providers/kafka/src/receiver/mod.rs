@@ -91,7 +91,8 @@ impl KafkaReceiver {
         cluster.check_dead_letter_topic(destination).await;
         let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
         properties.set("group.id", &group);
-        let member = Member::create(properties, topic.clone(), Arc::clone(&wake)).await;
+        let member =
+            Member::create(properties, cluster.tokens.clone(), topic.clone(), Arc::clone(&wake)).await;
         let member = member.map_err(|error| error::rejected(error.to_string()))?;
         let failed = |error: KafkaError| error::convert(&error, &describe(&group, &topic));
         let uncommitted_starts = retry(|| member.fix_start(&ids, start)).await.map_err(failed)?;
