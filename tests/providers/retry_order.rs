@@ -165,7 +165,18 @@ async fn non_blocking_subscriber_keeps_the_order_of_a_group(peer: &Peer) {
     or_timeout(container.stop()).await;
 }
 
+async fn failed_message_holds_back_only_its_group_of_a_subscription(peer: &Peer) {
+    let topic = peer.topic("hooks");
+    let (container, calls) = start(peer, &topic, LONG_DELAY, |_| {});
+    or_timeout(container.ready()).await;
+    send(peer, &topic, &webhooks(), true).await;
+    wait_until("the healthy groups pass", || starting_with(&calls, "up").len() >= 60).await;
+    assert_eq!(starting_with(&calls, "down"), ["down 0"]);
+    or_timeout(container.stop()).await;
+}
+
 over_each_peer! {
+    failed_message_holds_back_only_its_group_of_a_subscription except RabbitMq "MessageGroups",
     failed_message_holds_back_only_its_group except RabbitMq "MessageGroups",
     group_continues_in_order_after_each_retry except RabbitMq "MessageGroups",
     non_blocking_subscriber_keeps_the_order_of_a_group except RabbitMq "MessageGroups",

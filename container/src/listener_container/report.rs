@@ -168,14 +168,9 @@ pub(super) fn note_retry(shared: &Shared, delivery: &Delivery, release: &AckKind
 fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
     let (settings, message) = (&shared.settings, delivery.message());
     let is_grouped = message.group_id().is_some() || message.properties().get(BINARY_KEY).is_some();
-    // Our broker tracks no groups in an unshared subscription.
-    let blocks_for_group = is_grouped
-        && settings.destination.is_topic()
-        && !settings.subscription.is_shared()
-        && delivery.session().connection().capabilities().has(Capability::BrokerRedelivery);
     let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
     !delivery.is_last_attempt()
-        && (blocks_for_group || policy.blocks_consumer(CauseKind::Failure, is_grouped))
+        && policy.blocks_consumer(CauseKind::Failure, is_grouped)
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.

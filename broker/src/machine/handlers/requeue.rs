@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, CauseKind, Confirmation};
-use corriere_core::redelivery::RetryScope;
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{DeliveryState, Hold, RemoveReason, StoreOperation, StoredId};
 
@@ -25,12 +24,7 @@ impl Machine {
     /// Returns whether the consumer of a released message must wait for its redelivery.
     pub(super) fn blocks_consumer(&self, at: EntryKey, policy: &RedeliveryPolicy, cause: &Cause) -> bool {
         let Some(queue) = self.destinations.queue(at.queue) else { return false };
-        let backlog = queue.backlog();
-        // An unshared subscription tracks no groups, so only a blocked listener keeps their order.
-        if policy.scope != RetryScope::Consumer && backlog.may_have_untracked_group(at.position) {
-            return true;
-        }
-        policy.blocks_consumer(cause.kind, backlog.get(at.position).is_some_and(Entry::is_grouped))
+        policy.blocks_consumer(cause.kind, queue.backlog().get(at.position).is_some_and(Entry::is_grouped))
     }
 
     /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the message is

@@ -57,8 +57,7 @@ impl BrowseCursor {
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     is_prioritized: bool,
-    /// Whether message groups are enabled. They are disabled for an unshared subscription, because all of its
-    /// messages go to the same consumer anyway.
+    /// Whether message groups are enabled. They are disabled for scheduled messages.
     has_groups: bool,
     pub(super) groups: Groups,
     next_sequence: u64,
@@ -96,6 +95,11 @@ pub(crate) struct Backlog {
 impl Backlog {
     pub(super) fn new(is_prioritized: bool, has_groups: bool, drops_oldest: bool) -> Self {
         Self { is_prioritized, has_groups, evictable: drops_oldest.then(BTreeSet::new), ..Self::default() }
+    }
+
+    pub(super) fn with_unshared_groups(mut self, is_unshared: bool) -> Self {
+        self.groups.is_unshared = is_unshared;
+        self
     }
 
     pub(super) fn with_last_value_key(self, property: Option<String>) -> Self {
@@ -258,12 +262,6 @@ impl Backlog {
     pub(crate) fn is_held_by_group(&self, position: Position) -> bool {
         let group = self.get(position).and_then(|entry| entry.group);
         group.is_some_and(|group| self.groups.access(group) != Access::Any)
-    }
-
-    /// Returns whether groups are disabled, and the message at `position` has one or is paged out.
-    pub(crate) fn may_have_untracked_group(&self, position: Position) -> bool {
-        !self.has_groups
-            && self.get(position).and_then(Entry::body).is_none_or(|body| body.group_id().is_some())
     }
 
     pub(crate) fn first_ready(&self) -> Option<Position> {
@@ -438,7 +436,7 @@ impl Backlog {
     pub(super) fn split_off_waiting(&mut self, in_flight: impl Iterator<Item = Position>) -> Self {
         let empty = Self {
             next_sequence: self.next_sequence,
-            ..Self::new(self.is_prioritized, self.has_groups, false)
+            ..Self::new(self.is_prioritized, self.has_groups, false).with_unshared_groups(self.groups.is_unshared)
         };
         let mut waiting = replace(self, empty);
         for position in in_flight {

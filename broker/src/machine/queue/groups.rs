@@ -81,6 +81,9 @@ impl Group {
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
+    /// Whether the queue has at most one consumer. Its groups then only keep messages behind one that awaits redelivery,
+    /// so an idle one is forgotten, and no message is flagged as the first.
+    pub(super) is_unshared: bool,
     groups: LookupMap<GroupKey, Group>,
     dispatch_count: u64,
     /// The number of message groups that remained after the last eviction of idle groups. Determines when the
@@ -157,6 +160,9 @@ impl Groups {
     /// from the group. Otherwise removes the property, because a forwarded message may still carry the value
     /// from an earlier delivery.
     pub(super) fn flag_first(&self, key: GroupKey, position: Position, message: &mut Arc<Message>) {
+        if self.is_unshared {
+            return;
+        }
         if self.groups.get(&key).is_some_and(|group| group.first == Some(position)) {
             Arc::make_mut(message)
                 .properties_mut_unchecked()
@@ -193,7 +199,7 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&key).expected() else { return };
         let was_delayed = group.delayed > 0;
         change(group);
-        let is_released = group.is_idle() && (group.owner.is_none() || group.closed_by.is_some());
+        let is_released = group.is_idle() && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {
             self.rewinds.extend(group.skipped.take());
         }

@@ -136,7 +136,6 @@ impl Queue {
         config: &BrokerConfig,
     ) -> Self {
         let holds_jobs = policy.job_target.is_some();
-        let has_groups = kind.is_shared() && !holds_jobs;
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
         let last_value_key = policy.last_value_key.clone();
         let addressee = match &kind {
@@ -149,7 +148,8 @@ impl Queue {
             policy,
             job_ids: holds_jobs.then(Box::default),
             destination,
-            backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest)
+            backlog: Backlog::new(config.prioritized_messages, !holds_jobs, drops_oldest)
+                .with_unshared_groups(!kind.is_shared())
                 .with_last_value_key(last_value_key),
             kind,
             store_charges: LookupMap::new(),
