@@ -503,6 +503,7 @@ impl<M, O> Machine<M, O> {
     }
 
     /// Adds a message whose handler starts now.
+    #[inline]
     pub fn on_received(&mut self, message: M, arrival: Arrival) {
         self.bytes += arrival.bytes;
         self.window.push_back(Entry {
@@ -623,6 +624,15 @@ impl<M, O> Machine<M, O> {
     /// Returns the `len` oldest messages with their retained outputs.
     pub fn oldest(&mut self, len: usize) -> impl Iterator<Item = (&mut M, &[O])> {
         self.window.iter_mut().take(len).map(|entry| (&mut entry.message, &entry.outputs[..]))
+    }
+
+    /// Returns the message at `position` in the window, counted from the oldest.
+    ///
+    /// # Panics
+    /// Panics if the window is shorter.
+    #[must_use]
+    pub fn message(&self, position: usize) -> &M {
+        &self.window[position].message
     }
 
     /// Returns the message that was received last.
@@ -814,7 +824,7 @@ impl<M, O> Machine<M, O> {
     }
 
     fn count_oldest(&self, is_included: impl Fn(&Stage) -> bool) -> usize {
-        self.window.iter().take_while(|entry| is_included(&entry.stage)).count()
+        (0..self.window.len()).take_while(|position| is_included(&self.window[*position].stage)).count()
     }
 
     fn begin(&mut self, run: Run, since: Duration) {

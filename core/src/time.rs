@@ -1,5 +1,6 @@
 //! Timestamps and the clock abstraction.
 
+use std::cell::Cell;
 use std::fmt;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -15,6 +16,12 @@ const MIN_STEP_MILLIS: u64 = 5;
 const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
 
 static SYSTEM: LazyLock<SystemClock> = LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
+
+thread_local! {
+    /// This thread's latest reading of the system clock, and the end of its millisecond. Converting an `Instant` costs
+    /// twice as much as reading one.
+    static LATEST: Cell<Option<(Moment, Instant)>> = const { Cell::new(None) };
+}
 
 /// Milliseconds since 1970-01-01T00:00:00Z, as in `JMSTimestamp` and `JMSExpiration`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -154,7 +161,10 @@ impl Clock {
     #[must_use]
     pub fn moment(&self) -> Moment {
         match &self.0 {
-            Source::System => SYSTEM.read(|| SYSTEM.started.elapsed(), system_time),
+            Source::System => match LATEST.get() {
+                Some((moment, end)) if Instant::now() < end => moment,
+                _ => SYSTEM.read_and_remember(),
+            },
             Source::Manual(manual) => *manual.borrow(),
         }
     }
@@ -168,6 +178,17 @@ impl Clock {
         match &self.0 {
             Source::System => SYSTEM.started.elapsed(),
             Source::Manual(manual) => Duration::from_millis(manual.borrow().steady.0),
+        }
+    }
+
+    /// Returns the current point in time. For checking a deadline, this is cheaper than [`Clock::monotonic`].
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn instant(&self) -> Instant {
+        match &self.0 {
+            Source::System => Instant::now(),
+            Source::Manual(_) => SYSTEM.started + self.monotonic(),
         }
     }
 
@@ -260,6 +281,14 @@ struct SystemClock {
 impl SystemClock {
     fn new(started: Instant, origin: Duration) -> Self {
         Self { started, origin, skew_millis: 0.into(), checked_at: 0.into(), steps: 0.into() }
+    }
+
+    #[cold]
+    fn read_and_remember(&self) -> Moment {
+        let moment = self.read(|| self.started.elapsed(), system_time);
+        let end = self.started + Duration::from_millis(moment.steady.0 + 1).saturating_sub(self.origin);
+        LATEST.set(Some((moment, end)));
+        moment
     }
 
     fn read(&self, mut elapsed: impl FnMut() -> Duration, wall: impl FnOnce() -> Duration) -> Moment {

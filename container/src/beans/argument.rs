@@ -24,27 +24,21 @@ pub(super) enum Choice<T> {
 
 /// Selects the bean to inject into an argument. If a candidate has the same name as the argument, that
 /// candidate is selected. Otherwise there must be exactly one candidate.
+#[inline]
 pub(super) fn choose<'a, T>(
     argument: Option<&str>,
-    candidates: impl Iterator<Item = (&'a str, T)>,
+    candidates: impl Iterator<Item = (&'a str, T)> + Clone,
 ) -> Choice<T> {
-    let mut first = None;
-    // This runs on every listener invocation, so avoid allocating for a single candidate.
-    let mut others = Vec::new();
-    for (name, candidate) in candidates {
+    let (mut last, mut count) = (None, 0_usize);
+    for (name, candidate) in candidates.clone() {
         if argument == Some(name) {
             return Choice::One(candidate);
         }
-        match first {
-            None => first = Some((name, candidate)),
-            Some(_) => others.push(name),
-        }
+        (last, count) = (Some(candidate), count + 1);
     }
-    match first {
+    match last {
         None => Choice::None,
-        Some((_, only)) if others.is_empty() => Choice::One(only),
-        Some((name, _)) => {
-            Choice::Ambiguous(std::iter::once(name).chain(others).map(str::to_owned).collect())
-        }
+        Some(only) if count == 1 => Choice::One(only),
+        Some(_) => Choice::Ambiguous(candidates.map(|(name, _)| name.to_owned()).collect()),
     }
 }

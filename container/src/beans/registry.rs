@@ -185,6 +185,7 @@ impl Beans {
         }
     }
 
+    #[inline]
     fn select<R>(
         &self,
         argument: Option<&str>,

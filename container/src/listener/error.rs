@@ -26,7 +26,10 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 ///
 /// This type does not implement [`std::error::Error`], because doing so would conflict with the blanket
 /// `From` implementation.
-pub struct ListenerError {
+// Boxed, because every successful call also moves the results that could hold this type.
+pub struct ListenerError(Box<Details>);
+
+struct Details {
     disposition: Disposition,
     source: Source,
     condition: Option<Condition>,
@@ -110,42 +113,46 @@ impl ListenerError {
     /// pressure.
     #[doc(hidden)]
     #[must_use]
-    pub fn into_outage(self) -> Self {
-        Self { condition: Some(Condition::Outage), ..self }
+    pub fn into_outage(mut self) -> Self {
+        self.0.condition = Some(Condition::Outage);
+        self
     }
 
     pub(crate) fn is_outage(&self) -> bool {
-        self.condition == Some(Condition::Outage) && matches!(self.disposition, Disposition::Postpone { .. })
+        self.0.condition == Some(Condition::Outage)
+            && matches!(self.0.disposition, Disposition::Postpone { .. })
     }
 
     /// Marks the error as the reason to skip a message that has already been processed. A single message is then
     /// acknowledged. A batch fails, so that the container retries smaller ones until the duplicate is alone.
     #[doc(hidden)]
     #[must_use]
-    pub fn into_duplicate(self) -> Self {
-        Self { condition: Some(Condition::Duplicate), ..self }
+    pub fn into_duplicate(mut self) -> Self {
+        self.0.condition = Some(Condition::Duplicate);
+        self
     }
 
     pub(crate) fn is_duplicate(&self) -> bool {
-        self.condition == Some(Condition::Duplicate)
+        self.0.condition == Some(Condition::Duplicate)
     }
 
     /// Returns the action to take on the message that the handler failed to process.
     #[must_use]
     pub fn disposition(&self) -> Disposition {
-        self.disposition
+        self.0.disposition
     }
 
     /// Returns the same error with a different disposition.
     #[must_use]
-    pub fn with_disposition(self, disposition: Disposition) -> Self {
-        Self { disposition, ..self }
+    pub fn with_disposition(mut self, disposition: Disposition) -> Self {
+        self.0.disposition = disposition;
+        self
     }
 
     /// Returns the underlying error.
     #[must_use]
     pub fn source(&self) -> &(dyn StdError + Send + Sync + 'static) {
-        (*self.source).as_ref()
+        (*self.0.source).as_ref()
     }
 
     /// Formats the error and its causes on one line.
@@ -179,13 +186,13 @@ fn chain(error: &dyn StdError) -> String {
 fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     let wrapper = causes.find_map(|error| error.downcast_ref::<ErrorWrapper>());
-    wrapper.map_or(Disposition::Redeliver { delay: None }, |wrapper| wrapper.0.disposition)
+    wrapper.map_or(Disposition::Redeliver { delay: None }, |wrapper| wrapper.0.disposition())
 }
 
 impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     fn from(error: E) -> Self {
         let source = into_source(error);
-        Self { disposition: disposition_of((*source).as_ref()), source, condition: None }
+        Self(Box::new(Details { disposition: disposition_of((*source).as_ref()), source, condition: None }))
     }
 }
 
@@ -284,7 +291,7 @@ impl fmt::Display for ListenerError {
 impl fmt::Debug for ListenerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ListenerError")
-            .field("disposition", &self.disposition)
+            .field("disposition", &self.0.disposition)
             .field("source", &self.source())
             .finish()
     }

@@ -17,61 +17,52 @@ use super::chain::Chain;
 use super::failure::Refusal;
 use super::settler::Settler;
 use super::shared::Shared;
-use super::window::{Call, Job, SentReply};
+use super::window::{Call, Gathered, Job, SentReply, Window, deliveries_of};
 use super::{reply, span};
 use crate::listener::{Invocation, ListenerError, ListenerThread, Outcome, Shutdown};
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Ending};
 
-/// A delivery or batch that is in the worker's window, and whose handler has not been called yet.
+/// What the worker knows about a delivery or batch that is in its window.
 pub(super) struct Admitted {
-    pub(super) delivery: Delivery,
-    /// All deliveries of a batch, including `delivery`. Empty for a single message.
-    batch: Vec<Delivery>,
     pub(super) started_at: Instant,
+    pub(super) count: usize,
     pub(super) is_grouped: bool,
     pub(super) is_redelivered: bool,
     span: Span,
     pub(super) thread: Option<Arc<ListenerThread>>,
 }
 
-impl Admitted {
-    /// Returns the number of messages.
-    pub(super) fn count(&self) -> usize {
-        self.batch.len().max(1)
-    }
-}
-
 /// Adds `delivery`, or the `batch` that begins with it, to the window. The worker counts as busy from now on.
 #[inline]
-pub(super) fn admit(
-    shared: &Shared,
-    settler: &Settler<'_>,
-    delivery: Delivery,
-    batch: Vec<Delivery>,
-) -> Admitted {
-    let deliveries = if batch.is_empty() { std::slice::from_ref(&delivery) } else { &batch };
+pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch: &Gathered) -> Admitted {
+    let deliveries = deliveries_of(delivery, batch);
     let arrival = Arrival {
         count: deliveries.len(),
         bytes: delivery.size(),
         is_redelivered: deliveries.iter().any(|delivery| delivery.headers().redelivered()),
         is_last_attempt: delivery.is_last_attempt(),
-        group: group_of(&delivery),
+        group: group_of(delivery),
     };
-    let span = span::start(shared.listener.id, &shared.settings, deliveries);
-    let (started_at, thread) = (Instant::now(), shared.listener.blocking.then(Arc::default));
+    let admitted = Admitted {
+        span: span::start(shared.listener.id, &shared.settings, deliveries),
+        started_at: Instant::now(),
+        count: arrival.count,
+        is_grouped: arrival.group.is_some() && delivery.group_id().is_some(),
+        is_redelivered: arrival.is_redelivered,
+        thread: shared.listener.blocking.then(Arc::default),
+    };
     let job = Job {
         delivery: delivery.clone(),
-        batch: if batch.is_empty() { Vec::new() } else { batch.clone() },
-        started_at,
-        span: span.clone(),
-        thread: thread.clone(),
+        batch: batch.clone(),
+        started_at: admitted.started_at,
+        span: admitted.span.clone(),
+        thread: admitted.thread.clone(),
         call: None,
         transaction: None,
     };
-    settler.begin(job, arrival);
-    let (is_grouped, is_redelivered) = (delivery.group_id().is_some(), arrival.is_redelivered);
-    Admitted { delivery, batch, started_at, is_grouped, is_redelivered, span, thread }
+    window.add(job, arrival);
+    admitted
 }
 
 /// Returns a hash of the message's group or binary key. A collision only makes a handler run again needlessly.
@@ -93,17 +84,20 @@ pub(super) async fn handle(
     chain: &Chain,
     settler: &Settler<'_>,
     shutdown: &Shutdown,
-    Admitted { delivery, batch, is_redelivered, span, thread, .. }: Admitted,
+    admitted: &Admitted,
+    delivery: Delivery,
+    batch: Gathered,
 ) -> bool {
+    let (session, span) = (&settler.window.session, &admitted.span);
     // The session must stay open until a message that is alone has been settled.
-    let _running = settler.window.session.enter_handler();
+    let _running = session.enter_handler();
     let converter = Arc::clone(&shared.settings.converter);
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, Arc::clone(&chain.beans));
-    (invocation.thread, invocation.shutdown) = (thread, Some(shutdown.clone()));
-    if !batch.is_empty() {
-        invocation.set_deliveries(batch);
+    (invocation.thread, invocation.shutdown) = (admitted.thread.clone(), Some(shutdown.clone()));
+    if let Some(batch) = batch {
+        invocation.set_deliveries(batch.to_vec());
     }
-    if is_redelivered {
+    if admitted.is_redelivered {
         for delivery in invocation.deliveries() {
             delivery.attempt_recorded().await;
         }
@@ -118,35 +112,35 @@ pub(super) async fn handle(
             inputs.clone().scope(called).instrument(span.clone()).await
         }
     };
-    let result = match outcome {
-        Outcome::Handled { reply: Some(reply) } => {
-            let prepare = || reply::prepare(shared, &settler.window.session, invocation.delivery(), *reply);
-            span.in_scope(|| inputs.sync_scope(prepare))
+    let has_participant = invocation.has_participant() || invocation.has_success_actions();
+    let should_yield = match outcome {
+        // Only the ack remains, so no user code can need the call any more.
+        Outcome::Handled { reply: None } if !has_participant && !session.session().is_transacted() => {
+            settler.finish(Ending::Succeeded { has_participant, needs_session: false }, None, None)
         }
-        Outcome::Handled { reply: None } => Ok(None),
-        Outcome::Failed(error) => Err(error),
+        Outcome::Handled { reply: None } => finish(settler, invocation, has_participant, Ok(None)),
+        Outcome::Handled { reply: Some(reply) } => {
+            let prepare = || reply::prepare(shared, session, invocation.delivery(), *reply);
+            let result = span.in_scope(|| inputs.sync_scope(prepare));
+            finish(settler, invocation, has_participant, result)
+        }
+        Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
     };
-    let should_yield = finish(settler, invocation, result);
     if settler.window.has_current() {
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }
     should_yield
 }
 
-#[inline]
+/// Passes on the result of a call that a later step may need.
 fn finish(
     settler: &Settler<'_>,
-    mut invocation: Invocation,
+    invocation: Invocation,
+    has_participant: bool,
     result: Result<Option<(Output, SentReply)>, ListenerError>,
 ) -> bool {
     let session = &settler.window.session;
     let is_transacted = session.session().is_transacted();
-    let has_participant = invocation.has_participant() || invocation.has_success_actions();
-    if matches!(result, Ok(None)) && !is_transacted && !has_participant {
-        // Only the ack remains, so no user code can need the call any more.
-        drop(invocation);
-        return settler.finish(Ending::Succeeded { has_participant, needs_session: false }, None, None);
-    }
     let call = |invocation, error, reply| {
         Some(Box::new(Call { invocation, error, refusal: Refusal::default(), reply }))
     };

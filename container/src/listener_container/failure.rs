@@ -1,5 +1,6 @@
 //! Turns the error of a handler into plain data, and tells the sender of a request about it.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::panic::{catch_panic, catch_panic_sync};
@@ -50,7 +51,17 @@ pub(super) async fn resolve(
     }
     let (mut failure, refusal) = describe(error, false);
     let offer = FailedDelivery { kind: failure.kind, disposition: failure.disposition, text: &failure.text };
-    failure.custody = invocation.offer_failure(offer).await;
+    let listener = invocation.listener();
+    let custody = {
+        let offered = pin!(invocation.offer_failure(offer));
+        catch_panic(|| offered).await
+    };
+    match custody {
+        Ok(custody) => failure.custody = custody,
+        Err(panic) => {
+            tracing::error!(listener, panic, "storing a failed message panicked; the broker keeps it")
+        }
+    }
     (failure, refusal)
 }
 

@@ -169,8 +169,7 @@ fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
     let (settings, message) = (&shared.settings, delivery.message());
     let is_grouped = message.group_id().is_some() || message.properties().get(BINARY_KEY).is_some();
     let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
-    !delivery.is_last_attempt()
-        && policy.blocks_consumer(CauseKind::Failure, is_grouped)
+    !delivery.is_last_attempt() && policy.blocks_consumer(CauseKind::Failure, is_grouped)
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.

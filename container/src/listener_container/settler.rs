@@ -25,10 +25,10 @@ use super::failure::{self, ReplyError};
 use super::shared::Shared;
 use super::window::{Call, Job, Window, WorkerMachine};
 use super::{ContainerState, report};
-use crate::listener::BoxFuture;
+use crate::listener::{BoxFuture, ListenerError};
+use crate::middleware::HandlerPanic;
 use crate::settlement::{
-    self, Action, Arrival, DeliveryOutcome, Ending, Release, Remedy, Report, Resolution, Run, Setup, Step,
-    Transaction,
+    self, Action, DeliveryOutcome, Ending, Release, Remedy, Report, Resolution, Run, Setup, Step, Transaction,
 };
 
 pub(super) struct Settler<'a> {
@@ -76,14 +76,6 @@ impl<'a> Settler<'a> {
             })
         })
         .await
-    }
-
-    /// Adds a message whose handler is about to start.
-    #[inline]
-    pub(super) fn begin(&self, job: Job, arrival: Arrival) {
-        let mut machine = self.window.lock();
-        machine.on_received(job, arrival);
-        self.window.publish(&machine);
     }
 
     /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
@@ -140,7 +132,8 @@ impl<'a> Settler<'a> {
         while let Some(action) = machine.next_action() {
             match action {
                 Action::Acknowledge(len) => {
-                    let result = self.session().acknowledge(deliveries(machine, 0, len));
+                    let (first, last) = (machine.message(0), machine.message(len - 1));
+                    let result = self.session().acknowledge(&first.delivery, last.last_delivery());
                     machine.on_acknowledged(result.map(|is_flushed| has_acks_to_transmit |= is_flushed));
                 }
                 Action::Requeue(len) => {
@@ -208,13 +201,14 @@ impl<'a> Settler<'a> {
                 if let Some(transaction) = &shared {
                     sending.submit_in(transaction, 0, outputs, run.len == 1);
                 } else if run.transaction == Transaction::Each {
-                    sending.submit_in(job.transaction.insert(session.begin()), position, outputs, true);
+                    let own = job.transaction.insert(Box::new(session.begin()));
+                    sending.submit_in(own, position, outputs, true);
                 } else {
                     sending.submit(position, outputs);
                 }
             }
             if let (Some(transaction), Some((job, _))) = (shared, machine.oldest(1).next()) {
-                job.transaction = Some(transaction);
+                job.transaction = Some(Box::new(transaction));
             }
         }
         if let Some(rejections) = self.await_broker(run, pin!(sending.rejections())).await {
@@ -226,11 +220,14 @@ impl<'a> Settler<'a> {
         let Some((mut call, scope)) = self.borrow_call() else { return };
         let is_transacted = self.session().session().is_transacted();
         let commit = async {
-            call.invocation.commit_participants().await?;
+            {
+                let participants = pin!(call.invocation.commit_participants());
+                catch_panic(|| participants).await.map_err(HandlerPanic)??;
+            }
             if !is_transacted {
                 self.run_success_actions(call.invocation.take_success_actions()).await;
             }
-            Ok(())
+            Ok::<(), ListenerError>(())
         };
         call.error = self.run_user_code(scope, pin!(commit)).await.err();
         let has_committed = call.error.is_none();
@@ -247,7 +244,7 @@ impl<'a> Settler<'a> {
         let commits: Vec<_> = {
             let mut machine = self.window.lock();
             let open =
-                |(position, (job, _)): (usize, (&mut Job, _))| Some((position, job.transaction.take()?));
+                |(position, (job, _)): (usize, (&mut Job, _))| Some((position, *job.transaction.take()?));
             let transactions: Vec<_> = machine.oldest(run.len).enumerate().filter_map(open).collect();
             let commit = |(position, transaction)| {
                 session.commit(position, transaction, deliveries(&machine, position, acks_each))
@@ -291,8 +288,7 @@ impl<'a> Settler<'a> {
     }
 
     async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
-        let Some((delivery, is_batch)) =
-            self.with_oldest(|job| (job.delivery.clone(), !job.batch.is_empty()))
+        let Some((delivery, is_batch)) = self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
         else {
             return;
         };

@@ -18,7 +18,7 @@ use tracing::Span;
 
 use super::failure::Refusal;
 use crate::listener::{BoxFuture, Invocation, ListenerError, ListenerThread};
-use crate::settlement::{self, Machine, Setup, Turn, Unsettled};
+use crate::settlement::{self, Arrival, Machine, Setup, Turn, Unsettled};
 
 /// How long a handler may block the worker's task while it waits for earlier messages, which that task must settle.
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
@@ -26,11 +26,15 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) type WorkerMachine = Machine<Job, Output>;
 
-/// What a worker keeps about a message, or a batch, until it has an outcome.
+/// All deliveries of a batch, or `None` for a single message.
+pub(super) type Gathered = Option<Arc<Vec<Delivery>>>;
+
+/// What a worker keeps about a message, or a batch, until it has an outcome. Every message moves this value several
+/// times, so its rarely used parts are behind pointers.
 pub(super) struct Job {
+    /// The message, or the first one of the batch.
     pub(super) delivery: Delivery,
-    /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
-    pub(super) batch: Vec<Delivery>,
+    pub(super) batch: Gathered,
     pub(super) started_at: Instant,
     pub(super) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
@@ -38,13 +42,26 @@ pub(super) struct Job {
     /// Set when the handler has returned, unless only an ack remains. A step that runs user code borrows it.
     pub(super) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
-    pub(super) transaction: Option<RunTransaction>,
+    pub(super) transaction: Option<Box<RunTransaction>>,
 }
 
 impl Job {
     #[inline]
     pub(super) fn deliveries(&self) -> &[Delivery] {
-        if self.batch.is_empty() { std::slice::from_ref(&self.delivery) } else { &self.batch }
+        deliveries_of(&self.delivery, &self.batch)
+    }
+
+    #[inline]
+    pub(super) fn last_delivery(&self) -> &Delivery {
+        self.deliveries().last().unwrap_or(&self.delivery)
+    }
+}
+
+#[inline]
+pub(super) fn deliveries_of<'a>(first: &'a Delivery, batch: &'a Gathered) -> &'a [Delivery] {
+    match batch {
+        Some(batch) => batch,
+        None => std::slice::from_ref(first),
     }
 }
 
@@ -122,6 +139,14 @@ impl Window {
     #[inline]
     pub(super) fn lock(&self) -> MutexGuard<'_, WorkerMachine> {
         self.machine.lock()
+    }
+
+    /// Adds a message whose handler is about to start.
+    #[inline]
+    pub(super) fn add(&self, job: Job, arrival: Arrival) {
+        let mut machine = self.lock();
+        machine.on_received(job, arrival);
+        self.has_current.store(true, Ordering::Release);
     }
 
     /// Lets the session and the pool see the machine's state.

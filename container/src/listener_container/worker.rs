@@ -14,14 +14,14 @@ use tokio::sync::watch;
 
 use super::batcher::Batcher;
 use super::chain::Chain;
-use super::dispatch::Admitted;
 use super::pool::{Pool, Summary};
 use super::settler::Settler;
 use super::shared::Shared;
-use super::window::{Window, WorkerMachine};
-use super::{ContainerState, dispatch, drain, report};
+use super::window::{Gathered, Window, WorkerMachine};
+use super::{ContainerSettings, ContainerState, dispatch, drain, report};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
+use crate::settlement::interrupted;
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
@@ -87,7 +87,8 @@ enum State {
     Receiving,
     /// Adds further messages to the batch that begins with this one.
     Gathering(Delivery),
-    Handling(Admitted),
+    /// Handles this message, or the batch that begins with it.
+    Handling(Delivery, Gathered),
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
@@ -147,7 +148,7 @@ impl ReceiveLoop<'_> {
                 State::Subscribing => self.subscribe().await,
                 State::Receiving => self.receive().await,
                 State::Gathering(first) => self.gather(first).await,
-                State::Handling(admitted) => self.handle(admitted).await,
+                State::Handling(delivery, batch) => self.handle(delivery, batch).await,
                 State::Idle => self.retire_if_idle(),
                 State::Failed(error) => {
                     // The worker must not count as subscribed while it waits to reconnect.
@@ -288,7 +289,6 @@ impl ReceiveLoop<'_> {
         State::Deciding
     }
 
-    /// Admits a message as soon as it has been received, so that it follows an earlier one that must be redelivered.
     #[inline]
     fn take(&self, delivery: Delivery) -> State {
         let delivery = delivery.with_pipelined_ack();
@@ -297,7 +297,7 @@ impl ReceiveLoop<'_> {
             // A batch is always alone in the window.
             return State::Gathering(delivery);
         }
-        State::Handling(dispatch::admit(&self.worker.shared, self.settler, delivery, Vec::new()))
+        State::Handling(delivery, None)
     }
 
     async fn gather(&mut self, first: Delivery) -> State {
@@ -308,13 +308,20 @@ impl ReceiveLoop<'_> {
                 () = unseen_change(&mut self.container_state) => {}
             }
         }
-        let batch = if batch.len() > 1 { batch } else { Vec::new() };
-        State::Handling(dispatch::admit(&self.worker.shared, self.settler, first, batch))
+        // A non-durable subscription ends with the listener, so nobody else would handle its messages.
+        let ContainerSettings { destination, subscription, .. } = &self.worker.shared.settings;
+        if self.worker.shared.is_stopping() && (!destination.is_topic() || subscription.is_durable()) {
+            // This fails only if the session or its connection has ended, which has returned the messages.
+            _ = self.window.session.recover(interrupted()).await;
+            return State::Reviewing;
+        }
+        State::Handling(first, (batch.len() > 1).then(|| Arc::new(batch)))
     }
 
-    async fn handle(&mut self, admitted: Admitted) -> State {
+    async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State {
         let Worker { shared, id } = self.worker;
-        let (count, thread) = (admitted.count(), admitted.thread.clone());
+        // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
+        let admitted = dispatch::admit(shared, self.window, &delivery, &batch);
         let follows_release = self.settler.take_released();
         if follows_release {
             shared.pool().on_received(*id);
@@ -326,8 +333,7 @@ impl ReceiveLoop<'_> {
             shared.grow();
         }
         // If a retry failed again after its consumer had closed, it would get no delay.
-        let keeps_consumer =
-            admitted.is_redelivered && report::delay_ends_with_consumer(shared, &admitted.delivery);
+        let keeps_consumer = admitted.is_redelivered && report::delay_ends_with_consumer(shared, &delivery);
         if admitted.is_grouped
             && !keeps_consumer
             && self.worker.may_rebalance()
@@ -337,7 +343,15 @@ impl ReceiveLoop<'_> {
             close_consumer(&mut self.consumer, self.window).await;
         }
         let should_yield = {
-            let handled = pin!(dispatch::handle(shared, self.chain, self.settler, &self.shutdown, admitted));
+            let handled = pin!(dispatch::handle(
+                shared,
+                self.chain,
+                self.settler,
+                &self.shutdown,
+                &admitted,
+                delivery,
+                batch
+            ));
             let released =
                 pin!(self.worker.release_prefetch_if_due(&mut self.consumer, self.window, keeps_consumer));
             match select(handled, released).await {
@@ -350,16 +364,19 @@ impl ReceiveLoop<'_> {
         }
         // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
         // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
-        let is_in_use = self.session.is_transacted() && thread.is_some_and(|thread| thread.is_running());
+        let is_in_use = admitted.thread.as_ref().is_some_and(|thread| thread.is_running())
+            && self.session.is_transacted();
         let is_unusable = is_in_use || self.window.is_broken();
         if let Some(batcher) = self.batcher {
-            batcher.record(count, self.settler.take_requeued() || is_unusable);
+            batcher.record(admitted.count, self.settler.take_requeued() || is_unusable);
         }
         if is_unusable {
             return State::Leaving(Next::NewSession);
         }
         // A pause or a stop returns the prefetched messages first.
         if should_yield && !self.container_state.has_changed().unwrap_or(true) {
+            // The message's span ends here.
+            drop(admitted);
             tokio::task::yield_now().await;
         }
         State::Deciding
@@ -680,7 +697,6 @@ mod tests {
 
     use super::*;
     use crate::listener::ListenerDef;
-    use crate::listener_container::ContainerSettings;
 
     fn shared() -> Arc<Shared> {
         let listener = ListenerDef::new("listener", async || {});

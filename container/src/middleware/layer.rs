@@ -136,4 +136,4 @@ impl fmt::Debug for Next<'_> {
 /// The error that represents a panic in a handler or in middleware.
 #[derive(Debug, thiserror::Error)]
 #[error("the listener panicked: {0}")]
-pub struct HandlerPanic(String);
+pub struct HandlerPanic(pub(crate) String);

@@ -276,6 +276,7 @@ impl Buffer {
         self.state.lock().close_reason.clone()
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.len.load(Ordering::Acquire)
     }

@@ -118,6 +118,30 @@ async fn interrupted_batch_costs_none_of_its_messages_an_attempt() {
     }
 }
 
+#[tokio::test]
+async fn stop_returns_an_incomplete_batch_without_calling_the_handler() {
+    for mode in [AckMode::Auto, AckMode::Transacted] {
+        let fixture = Fixture::new().await;
+        let texts = ["one", "two"];
+        for text in texts {
+            fixture.send("a", text).await;
+        }
+        fixture.log.gate.add_permits(1);
+        let configure = |settings: &mut ContainerSettings| {
+            allow_no_retry(settings);
+            settings.acknowledge = mode;
+            (settings.options.batch.size, settings.options.batch.linger) = (3, secs(3600));
+        };
+        let container = fixture.start_with(batch::DEF, configure).await;
+        fixture.wait_until(&queue("a"), |stats| stats.in_flight == 2).await;
+        // On this runtime's only thread, the worker takes its prefetched messages first.
+        tokio::task::yield_now().await;
+        assert!(with_timeout("the stop", container.stop()).await.is_clean());
+        assert_eq!(fixture.log.all(), [""; 0], "{mode:?}");
+        assert_eq!(fixture.drain_texts("a").await, texts.map(|text| (text.to_owned(), 2)), "{mode:?}");
+    }
+}
+
 #[jms_listener(queue = "a", ack = "transacted", send_to = "out")]
 async fn forwards(text: String, shutdown: Shutdown, log: Bean<Log>) -> Result<Message, ListenerError> {
     let session = Session::current().unwrap();

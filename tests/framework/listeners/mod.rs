@@ -17,6 +17,7 @@ mod in_progress;
 mod middleware;
 mod model;
 mod observability;
+mod participants;
 mod pipeline;
 mod prefetch;
 mod reconnect;

@@ -436,7 +436,8 @@ impl Backlog {
     pub(super) fn split_off_waiting(&mut self, in_flight: impl Iterator<Item = Position>) -> Self {
         let empty = Self {
             next_sequence: self.next_sequence,
-            ..Self::new(self.is_prioritized, self.has_groups, false).with_unshared_groups(self.groups.is_unshared)
+            ..Self::new(self.is_prioritized, self.has_groups, false)
+                .with_unshared_groups(self.groups.is_unshared)
         };
         let mut waiting = replace(self, empty);
         for position in in_flight {

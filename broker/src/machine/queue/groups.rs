@@ -199,7 +199,8 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&key).expected() else { return };
         let was_delayed = group.delayed > 0;
         change(group);
-        let is_released = group.is_idle() && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
+        let is_released =
+            group.is_idle() && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {
             self.rewinds.extend(group.skipped.take());
         }

@@ -32,13 +32,13 @@ pub trait Participant: Any + Debug + Send + Sync {
     /// Makes the work durable. The earlier messages of the worker have an outcome by now.
     ///
     /// # Errors
-    /// An error is treated like one of the handler.
+    /// An error or a panic is treated like one of the handler.
     async fn commit(&mut self, _invocation: &Invocation) -> Result<(), ListenerError> {
         Ok(())
     }
 
     /// Offers a failed message to the participant, which may store it for another attempt. This method is not called for
-    /// a batch, nor for a handler that a shutdown has interrupted.
+    /// a batch, nor for a handler that a shutdown has interrupted. If it panics, the broker keeps the message.
     async fn take_over(&mut self, _invocation: &Invocation, _failure: FailedDelivery<'_>) -> Custody {
         Custody::Broker
     }

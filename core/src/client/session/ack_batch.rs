@@ -80,7 +80,7 @@ impl SessionInner {
     pub(in crate::client) fn acknowledge_batched(
         &self,
         subscription: SubscriptionId,
-        numbers: impl IntoIterator<Item = u64>,
+        numbers: Range<u64>,
     ) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
@@ -131,7 +131,7 @@ impl SessionInner {
     #[inline]
     pub(super) fn flush_if_due(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) -> bool {
         tracker.update_limits();
-        let AckBatching { batch_size, timeout, flush_point } = *tracker.batching();
+        let AckBatching { batch_size, flush_point, .. } = *tracker.batching();
         let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
         // A listener that has already suspended will not flush this ack.
         let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
@@ -139,10 +139,10 @@ impl SessionInner {
             || !tracker.is_open
             || is_suspended
             || tracker.batched.len() >= batch_size;
-        if !is_due && let Some(timeout) = timeout {
-            let now = self.connection.clock().monotonic();
+        if !is_due && let Some(flush_by) = tracker.flush_by {
+            let now = self.connection.clock().instant();
             tracker.acked_at = is_listener_running.then_some(now);
-            is_due = now >= tracker.last_flush.saturating_add(timeout);
+            is_due = now >= flush_by;
         }
         if is_due {
             self.flush_batch(subscription, tracker);
@@ -210,7 +210,7 @@ impl SessionInner {
             }
         }
         tracker.batched.clear();
-        tracker.last_flush = self.connection.clock().monotonic();
+        tracker.flush_by = tracker.batching().deadline(self.connection.clock().instant());
         tracker.on_acknowledged(last);
     }
 }

@@ -1,7 +1,7 @@
 //! Derives a consumer's flow-control and ack-batching settings from its acknowledgement mode, destination
 //! type and prefetch size.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::AcknowledgeMode;
 use crate::client::factory::OptimizeAcknowledge;
@@ -31,6 +31,13 @@ pub(super) struct AckBatching {
     /// batch, not on a timer.
     pub(super) timeout: Option<Duration>,
     pub(super) flush_point: FlushPoint,
+}
+
+impl AckBatching {
+    /// Returns the time at which a batch that begins at `now` times out.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        now.checked_add(self.timeout?)
+    }
 }
 
 /// The event that flushes an ack batch before it is full or has timed out.

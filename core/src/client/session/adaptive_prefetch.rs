@@ -3,7 +3,7 @@
 //! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer needs a small
 //! one, so that messages do not wait in its buffer while other consumers are idle.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The target time for the application to process a full prefetch buffer.
 const BUFFERED_WORK: Duration = Duration::from_millis(100);
@@ -21,14 +21,20 @@ const MAX_STEP_FACTOR: u32 = 4;
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
     maximum: u32,
-    /// The time since which the application has been processing messages without a break, if it is doing so.
-    busy_since: Option<Duration>,
-    /// The time at which the sample will have lasted [`BUFFERED_WORK`], unless there is a break.
-    sample_end: Duration,
-    /// The sample's processing time before `busy_since`.
+    /// `None` while the application waits for a message.
+    busy: Option<Busy>,
+    /// The sample's processing time before the application last became busy.
     sample_time: Duration,
     sample_messages: u32,
     sample_bytes: usize,
+}
+
+/// A time in which the application processes messages without a break.
+#[derive(Clone, Copy, Debug)]
+struct Busy {
+    since: Instant,
+    /// The time at which the sample will have lasted [`BUFFERED_WORK`].
+    sample_end: Instant,
 }
 
 impl AdaptivePrefetch {
@@ -39,8 +45,7 @@ impl AdaptivePrefetch {
         Self {
             minimum: minimum.min(maximum),
             maximum,
-            busy_since: None,
-            sample_end: Duration::ZERO,
+            busy: None,
             sample_time: Duration::ZERO,
             sample_messages: 0,
             sample_bytes: 0,
@@ -55,27 +60,27 @@ impl AdaptivePrefetch {
     /// Records that the application has called `receive`. `bytes` is the size of the message that it got, or
     /// `None` if no message was available. Returns the new prefetch size if it should change from `current`.
     #[inline]
-    pub(super) fn on_request(&mut self, now: Duration, bytes: Option<usize>, current: u32) -> Option<u32> {
+    pub(super) fn on_request(&mut self, now: Instant, bytes: Option<usize>, current: u32) -> Option<u32> {
         self.sample_bytes += bytes.unwrap_or(0);
-        let Some(since) = self.busy_since else {
+        let Some(Busy { since, sample_end }) = self.busy else {
             self.set_busy(now, bytes.is_some());
             return None;
         };
         self.sample_messages += 1;
         let is_complete =
-            self.sample_messages >= current || now >= self.sample_end || self.sample_bytes >= MAX_BYTES;
+            self.sample_messages >= current || now >= sample_end || self.sample_bytes >= MAX_BYTES;
         if !is_complete && bytes.is_some() {
             return None;
         }
-        self.sample_time += now.saturating_sub(since);
+        self.sample_time += now.saturating_duration_since(since);
         let target = if is_complete { self.end_sample(current) } else { None };
         self.set_busy(now, bytes.is_some());
         target
     }
 
-    fn set_busy(&mut self, now: Duration, is_busy: bool) {
-        self.busy_since = is_busy.then_some(now);
-        self.sample_end = now + BUFFERED_WORK.saturating_sub(self.sample_time);
+    fn set_busy(&mut self, now: Instant, is_busy: bool) {
+        let remaining = BUFFERED_WORK.saturating_sub(self.sample_time);
+        self.busy = is_busy.then(|| Busy { since: now, sample_end: now + remaining });
     }
 
     fn end_sample(&mut self, current: u32) -> Option<u32> {
@@ -102,7 +107,7 @@ mod tests {
     /// order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
         let (mut adaptive, mut now, mut changes) =
-            (AdaptivePrefetch::new(1, None), Duration::ZERO, Vec::new());
+            (AdaptivePrefetch::new(1, None), Instant::now(), Vec::new());
         for micros in durations_micros {
             let current = changes.last().copied().unwrap_or(initial);
             now += Duration::from_secs(1);
@@ -123,8 +128,9 @@ mod tests {
     #[test]
     fn prefetch_grows_only_to_the_configured_limit() {
         let (mut adaptive, mut current) = (AdaptivePrefetch::new(1, Some(9)), 2);
+        let now = Instant::now();
         for _ in 0..100 {
-            current = adaptive.on_request(Duration::ZERO, Some(100), current).unwrap_or(current);
+            current = adaptive.on_request(now, Some(100), current).unwrap_or(current);
         }
         assert_eq!(current, 9);
     }

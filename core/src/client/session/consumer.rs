@@ -118,6 +118,7 @@ impl Consumer {
     /// Returns `None` if no message is available or the consumer cannot receive. In that case, call
     /// [`Consumer::receive_unacked`] to wait for a message or to get the error.
     #[must_use]
+    #[inline]
     pub fn try_receive_unacked(&self) -> Option<Delivery> {
         if self.has_listener.load(Ordering::Acquire) {
             return None;
@@ -267,12 +268,14 @@ impl Consumer {
 
     /// Returns `true` if the prefetch buffer contains messages.
     #[must_use]
+    #[inline]
     pub fn has_buffered(&self) -> bool {
         self.receiver.buffer.len() > 0
     }
 
     /// Returns the number of messages in the prefetch buffer.
     #[must_use]
+    #[inline]
     pub fn buffered(&self) -> usize {
         self.receiver.buffer.len()
     }

@@ -262,7 +262,7 @@ impl Delivery {
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
             return Box::pin(self.acknowledge_individually()).await;
         }
-        if session.acknowledge_batched(self.subscription, [self.number]) {
+        if session.acknowledge_batched(self.subscription, self.number..self.number + 1) {
             yield_now().await;
         }
         Ok(())
@@ -272,7 +272,7 @@ impl Delivery {
     async fn acknowledge_individually(&self) -> Result<(), Error> {
         let session = self.session.inner();
         if session.acknowledges_lazily(self.subscription) {
-            session.acknowledge_batched(self.subscription, [self.number]);
+            session.acknowledge_batched(self.subscription, self.number..self.number + 1);
             return Ok(());
         }
         self.settle(self.ack_kind()).await

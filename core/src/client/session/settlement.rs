@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::Instant;
 
 use super::super::buffer::{Buffer, CloseReason};
 use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
@@ -44,9 +44,10 @@ pub(super) struct DeliveryTracker {
     pub(super) has_redelivered: bool,
     /// See [`OwnedSession::set_has_earlier`](super::OwnedSession::set_has_earlier).
     pub(super) has_earlier: bool,
-    pub(super) last_flush: Duration,
+    /// The time from which an ack flushes the batch, if the batch has a timeout.
+    pub(super) flush_by: Option<Instant>,
     /// The time of the latest ack, if its listener has not suspended since. The next receive needs no other reading.
-    pub(super) acked_at: Option<Duration>,
+    pub(super) acked_at: Option<Instant>,
     /// The timer that flushes batched acks, if `jms.optimizedAckScheduledAckInterval` applies.
     pub(super) timer: Option<FlushTimer>,
     /// The receipt of the `MarkDelivered` command for the latest redelivered message.
@@ -73,9 +74,10 @@ impl Limits {
 }
 
 impl DeliveryTracker {
-    pub(super) fn new(buffer: Arc<Buffer>, policy: AckPolicy, now: Duration) -> Self {
+    pub(super) fn new(buffer: Arc<Buffer>, policy: AckPolicy, now: Instant) -> Self {
+        let limits = Limits::new(policy, buffer.prefetch());
         Self {
-            limits: Limits::new(policy, buffer.prefetch()),
+            limits,
             buffer,
             policy,
             is_open: true,
@@ -86,7 +88,7 @@ impl DeliveryTracker {
             batched: NumberSet::default(),
             has_redelivered: false,
             has_earlier: false,
-            last_flush: now,
+            flush_by: limits.batching.deadline(now),
             acked_at: None,
             timer: None,
             attempt: None,
@@ -251,7 +253,7 @@ impl SessionInner {
         bytes: Option<usize>,
     ) {
         let Some(adaptive) = &mut tracker.adaptive_prefetch else { return };
-        let now = tracker.acked_at.take().unwrap_or_else(|| self.connection.clock().monotonic());
+        let now = tracker.acked_at.take().unwrap_or_else(|| self.connection.clock().instant());
         if let Some(prefetch) = adaptive.on_request(now, bytes, tracker.buffer.prefetch()) {
             drop(self.resize_window(subscription, tracker, prefetch));
         }

@@ -358,7 +358,7 @@ impl Session {
         let id = SubscriptionId(inner.connection.next_number());
         let buffer = Arc::new(Buffer::new(prefetch));
         let mut tracker =
-            DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().monotonic());
+            DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().instant());
         tracker.adaptive_prefetch = adaptive;
         tracker.timer = policy.interval(prefetch).and_then(|interval| FlushTimer::start(interval, inner, id));
         inner.state.lock().subscriptions.insert(id, tracker);

@@ -238,15 +238,15 @@ impl OwnedSession {
         Committing { session, position, receipt, acks }
     }
 
-    /// Adds the acks of the unsettled `deliveries` to their consumer's batch. Returns whether the caller should yield,
-    /// so that the provider's task can transmit a flushed batch.
+    /// Adds the acks of a consumer's unsettled deliveries from `first` to `last` to its batch. Returns whether the caller
+    /// should yield, so that the provider's task can transmit a flushed batch.
     ///
     /// # Errors
     /// Fails if the session or its connection has ended, and a delivery is unsettled.
     #[inline]
-    pub fn acknowledge<'a>(&self, deliveries: impl Iterator<Item = &'a Delivery>) -> Result<bool, Error> {
-        let session = self.inner();
-        let Some((subscription, mut numbers)) = split(deliveries) else { return Ok(false) };
+    pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, Error> {
+        let (session, (subscription, start)) = (self.inner(), first.position());
+        let mut numbers = start..last.position().1 + 1;
         match session.check_usable("acknowledge") {
             Ok(()) => Ok(session.acknowledge_batched(subscription, numbers)),
             Err(error) if numbers.any(|number| session.is_unsettled(subscription, number)) => Err(error),
