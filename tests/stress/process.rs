@@ -22,9 +22,13 @@ impl Process {
         Self(KillOnDrop(command.spawn().unwrap()))
     }
 
+    pub(crate) fn id(&self) -> u32 {
+        self.0.0.id()
+    }
+
     pub(crate) fn signal(&mut self, name: &str) {
         assert_eq!(self.0.0.try_wait().unwrap(), None, "the process has exited by itself");
-        let script = format!("kill -s {name} {}", self.0.0.id());
+        let script = format!("kill -s {name} {}", self.id());
         assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
     }
 

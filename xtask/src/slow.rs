@@ -45,6 +45,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "scenarios_pass_on_mosquitto",
     "slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_room",
     "zeep_publishes_subscribes_and_pulls_notifications",
+    "inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row",
     // Networks of brokers.
     "brokers_clients_and_peers_find_each_other",
     "durable_subscriptions_create_lasting_demand_to_and_from_activemq",

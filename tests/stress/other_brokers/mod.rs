@@ -1,8 +1,10 @@
 //! Three application processes on three nodes of NATS or Kafka lose no confirmed message and dead-letter none, while
 //! nodes and processes are killed, paused and restarted. On Kafka, the first deliveries of each key stay in order.
+//! When all nodes freeze at once, each process says that it is not ready, and each of its listeners resumes afterwards.
 //!
 //! `CORRIERE_FAULTS` sets the number of faults, and `CORRIERE_SEED` selects their victims.
 
+mod freeze;
 mod service;
 
 use std::collections::HashSet;
@@ -56,10 +58,20 @@ enum Fault {
     RestartProcess,
     PauseProcess,
     PauseLeader,
+    FreezeAllNodes,
 }
 
-const FAULTS: [Fault; 5] =
-    [Fault::KillLeader, Fault::KillProcess, Fault::RestartProcess, Fault::PauseProcess, Fault::PauseLeader];
+/// Whether a client survives a freeze is a race, so that fault is the most frequent.
+const FAULTS: [Fault; 8] = [
+    Fault::FreezeAllNodes,
+    Fault::KillLeader,
+    Fault::KillProcess,
+    Fault::FreezeAllNodes,
+    Fault::RestartProcess,
+    Fault::PauseProcess,
+    Fault::FreezeAllNodes,
+    Fault::PauseLeader,
+];
 
 enum Cluster {
     Nats(Nats),
@@ -134,7 +146,8 @@ impl Producers {
 }
 
 async fn run(mut cluster: Cluster, url: &str) {
-    let (seed, faults) = (env_u64("CORRIERE_SEED").unwrap_or(5), env_u64("CORRIERE_FAULTS").unwrap_or(5));
+    let seed = env_u64("CORRIERE_SEED").unwrap_or(5);
+    let faults = env_u64("CORRIERE_FAULTS").unwrap_or(FAULTS.len() as u64);
     println!("CORRIERE_SEED={seed}");
     let (mut random, temporary) = (Random::new(seed), tempfile::tempdir().unwrap());
     let (directory, has_groups) = (temporary.path(), matches!(cluster, Cluster::Kafka(_)));
@@ -149,22 +162,39 @@ async fn run(mut cluster: Cluster, url: &str) {
     for (number, fault) in (1..=faults).zip(FAULTS.into_iter().cycle()) {
         progress().await;
         let victim = random.below(NODES as u64) as usize;
-        let (process, leader) = (&mut processes[victim], cluster.leader(victim));
+        let leader = cluster.leader(victim);
         println!("fault {number}: {fault:?}");
-        // Each fault lasts until the pipeline has worked without its victim.
+        // A fault of one node or process lasts until the pipeline has worked without it.
         match fault {
-            Fault::KillLeader => cluster.set_running(leader, false),
-            Fault::KillProcess => process.signal("KILL"),
-            Fault::RestartProcess => process.stop().await,
-            Fault::PauseProcess => process.signal("STOP"),
-            Fault::PauseLeader => cluster.set_paused(leader, true),
-        }
-        progress().await;
-        match fault {
-            Fault::KillLeader => cluster.set_running(leader, true),
-            Fault::KillProcess | Fault::RestartProcess => *process = start_process(url, directory),
-            Fault::PauseProcess => process.signal("CONT"),
-            Fault::PauseLeader => cluster.set_paused(leader, false),
+            Fault::KillLeader => {
+                cluster.set_running(leader, false);
+                progress().await;
+                cluster.set_running(leader, true);
+            }
+            Fault::KillProcess => {
+                processes[victim].signal("KILL");
+                progress().await;
+                processes[victim] = start_process(url, directory);
+            }
+            Fault::RestartProcess => {
+                processes[victim].stop().await;
+                progress().await;
+                processes[victim] = start_process(url, directory);
+            }
+            Fault::PauseProcess => {
+                processes[victim].signal("STOP");
+                progress().await;
+                processes[victim].signal("CONT");
+            }
+            Fault::PauseLeader => {
+                cluster.set_paused(leader, true);
+                progress().await;
+                cluster.set_paused(leader, false);
+            }
+            Fault::FreezeAllNodes => {
+                let duration = Duration::from_secs(15 + random.below(15));
+                freeze::freeze_and_recover(&mut cluster, &processes, directory, duration).await;
+            }
         }
     }
     progress().await;

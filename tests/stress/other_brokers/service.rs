@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use corriere::observability::{Health, HealthStatus};
 use corriere::prelude::*;
 
 use crate::process::{Process, URL_VARIABLE};
@@ -27,10 +28,36 @@ pub(super) fn deliveries(directory: &Path, queue: &str) -> Vec<Item> {
     text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
 }
 
+/// Returns the number of messages that one process has received from `queue`.
+pub(super) fn count_deliveries(directory: &Path, process: &Process, queue: &str) -> u64 {
+    std::fs::metadata(directory.join(format!("{queue}.{}", process.id()))).map_or(0, |file| file.len())
+}
+
+/// Returns whether the process passed its latest readiness check.
+pub(super) fn is_ready(directory: &Path, process: &Process) -> bool {
+    directory.join(format!("ready.{}", process.id())).exists()
+}
+
+async fn report_readiness(health: Health) {
+    let marker = format!("ready.{}", std::process::id());
+    loop {
+        if health.readiness().await.status == HealthStatus::Down {
+            _ = std::fs::remove_file(&marker);
+        } else {
+            File::create(&marker).unwrap();
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+}
+
+fn append(path: &str, text: &str) {
+    File::options().create(true).append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
+}
+
 fn record(queue: &str, (key, number): Item) {
-    let mut file = File::options().create(true).append(true).open(queue).unwrap();
     // The line break comes first, so that a write that a kill has torn does not damage the next line.
-    file.write_all(format!("\n[{key},{number}]").as_bytes()).unwrap();
+    append(queue, &format!("\n[{key},{number}]"));
+    append(&format!("{queue}.{}", std::process::id()), ".");
 }
 
 #[jms_listener(queue = "faults.input", ack = "transacted", concurrency = "4-4", send_to = "faults.output")]
@@ -54,6 +81,7 @@ async fn child() {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
     let builder = Application::builder().url(url).listeners([forward_item::DEF, collect_item::DEF]);
     let app = builder.start().await.unwrap();
+    tokio::spawn(report_readiness(app.health()));
     tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await.unwrap().unwrap();
     app.stop().await;
 }

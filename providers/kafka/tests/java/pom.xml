@@ -1,4 +1,4 @@
-<!-- The Kafka server and Spring Kafka, which `cargo xtask interop` copies to one directory. Nothing is built. -->
+<!-- The Kafka server, Kafka Streams and Spring Kafka, which `cargo xtask interop` copies to one directory. Nothing is built. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corriere</groupId>
@@ -11,6 +11,18 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka_2.13</artifactId>
       <version>4.4.0</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka-streams</artifactId>
+      <version>4.4.0</version>
+      <exclusions>
+        <!-- The tests' topology has no state. -->
+        <exclusion>
+          <groupId>org.rocksdb</groupId>
+          <artifactId>rocksdbjni</artifactId>
+        </exclusion>
+      </exclusions>
     </dependency>
     <dependency>
       <groupId>org.springframework.kafka</groupId>

@@ -6,6 +6,7 @@ mod connections;
 mod neighbours;
 mod partitions;
 mod sends;
+mod streams;
 mod support;
 
 use corriere_conformance::{Feature, Suite};
