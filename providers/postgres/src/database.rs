@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgRow};
 use sqlx::{Arguments, Connection, Encode, PgConnection, Postgres, SqlStr, Type};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::failure::Failure;
@@ -40,7 +40,7 @@ impl Statement {
     }
 
     /// Runs the statement in a transaction of its own, and returns when that has committed.
-    pub(crate) async fn run_on(self, connection: &mut PgConnection) -> Result<Vec<PgRow>, Failure> {
+    async fn run_on(self, connection: &mut PgConnection) -> Result<Vec<PgRow>, Failure> {
         let arguments = self.arguments.map_err(sqlx::Error::Encode)?;
         let mut retries = 0;
         loop {
@@ -60,11 +60,14 @@ pub(crate) struct Database {
     permits: Semaphore,
     /// The unused connections, each with the time of its last use. The most recent one is last.
     idle: Mutex<Vec<(PgConnection, Instant)>>,
+    /// The connection that renews the leases, so that they never wait for one.
+    reserved: AsyncMutex<Option<PgConnection>>,
 }
 
 impl Database {
     pub(crate) fn new(settings: Arc<Settings>, login: ConnectOptions) -> Self {
-        Self { settings, login, permits: Semaphore::new(MAX_CONNECTIONS), idle: Mutex::default() }
+        let permits = Semaphore::new(MAX_CONNECTIONS);
+        Self { settings, login, permits, idle: Mutex::default(), reserved: AsyncMutex::default() }
     }
 
     pub(crate) fn is_for(&self, settings: &Arc<Settings>, login: &ConnectOptions) -> bool {
@@ -101,11 +104,35 @@ impl Database {
         only_row(self.fetch_all(statement).await?)
     }
 
+    /// Makes sure that [`Self::fetch_reserved`] has a connection. Call this before a lease begins, because a login can take
+    /// longer than a renewal may: SCRAM yields to every other task of a busy runtime hundreds of times.
+    pub(crate) async fn reserve(&self) -> Result<(), Failure> {
+        let mut reserved = self.reserved.lock().await;
+        if let Some(mut connection) = reserved.take()
+            && is_alive(&mut connection).await
+        {
+            *reserved = Some(connection);
+        } else {
+            *reserved = Some(self.acquire().await?);
+        }
+        Ok(())
+    }
+
+    /// Runs a statement on the reserved connection, which is dropped unless the statement succeeds.
+    pub(crate) async fn fetch_reserved(&self, statement: Statement) -> Result<PgRow, Failure> {
+        let mut reserved = self.reserved.lock().await;
+        let mut connection = match reserved.take() {
+            Some(connection) => connection,
+            None => self.acquire().await?,
+        };
+        let rows = statement.run_on(&mut connection).await?;
+        *reserved = Some(connection);
+        only_row(rows)
+    }
+
     async fn acquire(&self) -> Result<PgConnection, Failure> {
         let Some((mut connection, since)) = self.idle.lock().pop() else { return self.connect().await };
-        if since.elapsed() < MAX_UNTESTED_IDLE
-            || matches!(timeout(TEST_TIMEOUT, connection.ping()).await, Ok(Ok(())))
-        {
+        if since.elapsed() < MAX_UNTESTED_IDLE || is_alive(&mut connection).await {
             return Ok(connection);
         }
         self.close_idle();
@@ -154,6 +181,10 @@ impl Database {
     }
 }
 
+async fn is_alive(connection: &mut PgConnection) -> bool {
+    matches!(timeout(TEST_TIMEOUT, connection.ping()).await, Ok(Ok(())))
+}
+
 async fn connect_if_read_committed(options: &PgConnectOptions) -> Result<Option<PgConnection>, Failure> {
     let mut connection = PgConnection::connect_with(options).await?;
     let check = "SELECT current_setting('transaction_read_only'), current_setting('transaction_isolation')";
@@ -164,7 +195,7 @@ async fn connect_if_read_committed(options: &PgConnectOptions) -> Result<Option<
     Ok((isolation == "read committed").then_some(connection))
 }
 
-pub(crate) fn only_row(mut rows: Vec<PgRow>) -> Result<PgRow, Failure> {
+fn only_row(mut rows: Vec<PgRow>) -> Result<PgRow, Failure> {
     rows.pop().ok_or(Failure::Sql(sqlx::Error::RowNotFound))
 }
 

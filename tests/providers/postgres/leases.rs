@@ -127,3 +127,14 @@ async fn listener_reports_read_only_sessions_and_resumes_when_new_ones_can_write
     assert_eq!(calls.wait_for(1).await, [first("after")]);
     or_timeout(container.stop()).await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn login_that_takes_longer_than_a_renewal_may_does_not_end_the_lease() {
+    let schema = Schema("slow_login");
+    let peer = schema.process("postgres.lease=7000&options[post_auth_delay]=4");
+    let connection = peer.factory("").create_connection().await.unwrap();
+    let renewed = format!("SELECT bool_or(renewed_at > '{}') FROM queue_clients", schema.sql("SELECT now()"));
+    schema.wait_for(&renewed, "t").await;
+    assert!(connection.is_open());
+}

@@ -139,6 +139,7 @@ impl Instance {
 
     /// Returns `None` if the client id is in use.
     async fn insert_client(self: &Arc<Self>, client_id: Option<&str>) -> Result<Option<i64>, Failure> {
+        self.database.reserve().await?;
         // Otherwise the new connection would overtake the messages of the one that it replaces.
         self.end_abandoned_clients().await?;
         let insert = || {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sqlx::Row;
 use sqlx::postgres::{PgListener, PgPoolOptions};
-use sqlx::{PgConnection, Row};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Instance;
 use crate::client::Client;
-use crate::database::{only_row, within};
+use crate::database::within;
 use crate::failure::Failure;
 use crate::record::duration;
 
@@ -28,8 +28,6 @@ const SCHEDULED_TOPICS: &str = "topics";
 /// What the renewals keep from one to the next.
 #[derive(Default)]
 struct Renewals {
-    /// A connection of their own, so that they never wait for one.
-    connection: Option<PgConnection>,
     /// A message id, and the transaction before which all others must have ended for that id to be final.
     candidate: Option<(i64, i64)>,
 }
@@ -92,12 +90,7 @@ impl Instance {
     async fn renew(&self, renewals: &mut Renewals, clients: &[Arc<Client>]) -> Result<Vec<i64>, Failure> {
         let ids: Vec<i64> = clients.iter().map(|client| client.id).collect();
         let statement = self.database.statement("SELECT * FROM corriere.queue_renew($1)").bind(ids);
-        let mut connection = match renewals.connection.take() {
-            Some(connection) => connection,
-            None => self.database.connect().await?,
-        };
-        let row = only_row(statement.run_on(&mut connection).await?)?;
-        renewals.connection = Some(connection);
+        let row = self.database.fetch_reserved(statement).await?;
 
         let latest: (i64, i64) = (row.try_get("last_id")?, row.try_get("own_transaction")?);
         let oldest_open: i64 = row.try_get("oldest_transaction")?;
