@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use corriere_broker::{WaitReason, all};
 use corriere_core::AcknowledgeMode::Auto;
-use corriere_core::message::{DUPLICATE_ID, RETAIN};
+use corriere_core::message::{DUPLICATE_ID, REPLACE_KEY, RETAIN};
 use corriere_core::provider::{
     AcceptorCommand, Command, Confirmation, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
     SendMessage,
@@ -73,6 +73,10 @@ async fn send_order(client: &Client, id: &str) {
     send(client, queue("orders"), id, Some((DUPLICATE_ID, Value::from(id)))).await;
 }
 
+async fn send_keyed(client: &Client, key: &str, text: &str) {
+    send(client, queue("reindex"), text, Some((REPLACE_KEY, Value::from(key)))).await;
+}
+
 async fn request(device: &Client, command: MailboxCommand) -> Confirmation {
     device.submit(Command::Acceptor(AcceptorCommand::Mailbox(Box::new(command)))).await.unwrap()
 }
@@ -129,6 +133,9 @@ pub(crate) async fn write_state(directory: &Path) {
     let consumer = session.create_consumer_with_selector(&queue(RED_EVENTS), "color = 'red'").await.unwrap();
     consumer.close().await.unwrap();
 
+    send_keyed(&client, "a", "outdated").await;
+    send_keyed(&client, "b", "kept").await;
+
     send(&client, queue("paused"), "waiting", None).await;
     or_timeout(broker.queue("paused").unwrap().pause()).await.unwrap();
     broker.create_destination(&queue("created")).await.unwrap();
@@ -163,6 +170,9 @@ pub(crate) async fn assert_state(directory: &Path) {
     send_order(&client, "order-1").await;
     send_order(&client, "order-2").await;
     assert_eq!(running.drain(&queue("orders")).await, [first("order-1"), first("order-2")]);
+
+    send_keyed(&client, "a", "latest").await;
+    assert_eq!(running.drain(&queue("reindex")).await, [first("kept"), first("latest")]);
 
     for color in ["grey", "red"] {
         send(&client, topic("events"), color, Some(("color", Value::from(color)))).await;
