@@ -95,6 +95,7 @@ async fn queues_take_part_in_transactions() {
     job_and_saga_timeout_fire(&database.create("db_timers")).await;
     existing_pool_is_a_data_source(&database.create("db_pool")).await;
     event_does_not_overtake_one_that_waits_in_the_outbox(&database.create("db_events")).await;
+    shutdown_at_the_commit_costs_no_attempt(&database.create("db_shutdown")).await;
 
     let url = database.url();
     let hiding = with_database_url(&url)
@@ -109,6 +110,29 @@ async fn queues_take_part_in_transactions() {
     assert!(error.contains("previous_broker = \"postgres:corriere_queues\""), "{error}");
     let deliberate = elsewhere().set("data_sources.database.previous_broker", "postgres:corriere_queues");
     deliberate.start().await.unwrap().stop().await;
+}
+
+async fn lose_the_first_session(
+    id: i64,
+    mut inbox: Inbox<Postgres>,
+    delivery: Delivery,
+    pool: Bean<PgPool>,
+) -> sqlx::Result<i64> {
+    if !delivery.headers().redelivered() {
+        let backend: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut *inbox).await?;
+        // The session gets the same error as in a fast shutdown.
+        sqlx::query("SELECT pg_terminate_backend($1, 60000)").bind(backend).execute(&*pool).await?;
+    }
+    Ok(id)
+}
+
+async fn shutdown_at_the_commit_costs_no_attempt(url: &str) {
+    let listener = ListenerDef::new("book", lose_the_first_session).queue("orders").set("send_to", "booked");
+    let listener = listener.set("redelivery.maximum_redeliveries", "0");
+    let shop = Shop::start(with_database_url(url).add_listener(listener)).await;
+    shop.order(1).await.unwrap();
+    assert_eq!(shop.receive("booked").await, 1);
+    shop.stop().await;
 }
 
 async fn send_is_committed_delayed_and_cancelled(url: &str) {

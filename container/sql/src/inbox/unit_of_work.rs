@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::deadlock::{Writer, is_awaited_by_writer};
 use super::{Inbox, InboxError, InboxTransaction, Work};
-use crate::outbox::failover::is_read_only;
+use crate::outbox::failover::{is_read_only, is_shutdown};
 use crate::outbox::{Driver, Outbox};
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
@@ -155,11 +155,11 @@ impl Participant for Slot {
     }
 }
 
-/// A broken connection counts as an attempt, because a slow handler can be its cause.
+/// A connection that breaks without a reason counts as an attempt, because a slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
         InboxError::LeaseLost => true,
-        InboxError::Database(error) => is_read_only(error),
+        InboxError::Database(error) => is_read_only(error) || is_shutdown(error),
         _ => false,
     };
     if is_outage { ListenerError::new(WAIT_FOR_DATABASE, error).into_outage() } else { error.into() }

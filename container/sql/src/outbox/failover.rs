@@ -90,3 +90,10 @@ pub(crate) fn is_read_only(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
     error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
 }
+
+/// Returns whether a statement has failed because the server is shutting down, has crashed or is still starting.
+pub(crate) fn is_shutdown(error: &sqlx::Error) -> bool {
+    let Some(error) = error.as_database_error() else { return false };
+    matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P03"))
+        || error.message().contains("Server shutdown in progress")
+}
