@@ -85,11 +85,10 @@ impl SessionInner {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
         let mut has_acks = false;
-        for number in numbers {
-            if tracker.unsettled.remove(number) {
-                tracker.batched.insert(number);
-                has_acks = true;
-            }
+        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set.
+        while let Some(number) = tracker.unsettled.pop_first_in(numbers.clone()) {
+            tracker.batched.insert(number);
+            has_acks = true;
         }
         if !has_acks {
             return false;

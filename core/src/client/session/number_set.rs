@@ -73,6 +73,14 @@ impl NumberSet {
         self.remove_out_of_sequence(number)
     }
 
+    /// Removes and returns the lowest number in `range`, whose length does not matter.
+    #[inline]
+    pub(super) fn pop_first_in(&mut self, range: Range<u64>) -> Option<u64> {
+        let earlier = if self.earlier.is_empty() { None } else { self.earlier.range(range.clone()).next() };
+        let number = earlier.copied().unwrap_or(range.start.max(self.run.start));
+        (number < range.end && self.remove(number)).then_some(number)
+    }
+
     fn remove_out_of_sequence(&mut self, number: u64) -> bool {
         if !self.run.contains(&number) {
             return self.earlier.remove(&number);

@@ -5,6 +5,7 @@
 
 mod output;
 
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -246,10 +247,10 @@ impl OwnedSession {
     #[inline]
     pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, Error> {
         let (session, (subscription, start)) = (self.inner(), first.position());
-        let mut numbers = start..last.position().1 + 1;
+        let numbers = start..last.position().1 + 1;
         match session.check_usable("acknowledge") {
             Ok(()) => Ok(session.acknowledge_batched(subscription, numbers)),
-            Err(error) if numbers.any(|number| session.is_unsettled(subscription, number)) => Err(error),
+            Err(error) if session.has_unsettled(subscription, numbers.clone()) => Err(error),
             Err(_) => Ok(false),
         }
     }
@@ -413,6 +414,11 @@ impl SessionInner {
         }
         let _waiter = Waiter::begin(self);
         owner.wait_for_turn(operation, access).await
+    }
+
+    fn has_unsettled(&self, subscription: SubscriptionId, numbers: Range<u64>) -> bool {
+        let state = self.state.lock();
+        state.subscriptions.get(&subscription).is_some_and(|tracker| tracker.unsettled.has_any_in(numbers))
     }
 
     /// Marks the deliveries of a failed commit as unsettled again. Returns `false` if their consumer has closed, in
