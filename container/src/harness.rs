@@ -1,13 +1,13 @@
 //! What the test kit may do to an application beyond the public API.
 
-use corriere_core::Destination;
+use corriere_core::{Destination, Timestamp};
 use tracing::Subscriber;
 
 use crate::application::ApplicationBuilder;
-pub use crate::application::{Harness, TEST_SCHEME};
+pub use crate::application::{Harness, StandIn, TEST_SCHEME};
 use crate::beans::Bean;
 use crate::config::Document;
-use crate::listener::ListenerDef;
+use crate::listener::{Invocation, ListenerDef};
 use crate::listener_container::ListenerContainer;
 use crate::observability::logging;
 
@@ -54,4 +54,16 @@ pub fn awaited_requests(container: &ListenerContainer) -> Vec<Destination> {
 /// Claims the due occurrences of a job. Returns whether one must still wait, or `None` if the listener is no job.
 pub async fn claim_due_occurrences(container: &ListenerContainer) -> Option<bool> {
     Some(container.settings().job.as_ref()?.tick().await.is_none())
+}
+
+/// Returns the steady time until which middleware, such as a rate limit, has paused the listener.
+#[must_use]
+pub fn paused_until(container: &ListenerContainer) -> Option<Timestamp> {
+    container.paused_until()
+}
+
+/// Returns whether the handler was skipped, because its message had already been processed.
+#[must_use]
+pub fn was_duplicate(invocation: &Invocation) -> bool {
+    invocation.was_duplicate
 }

@@ -18,5 +18,5 @@ pub use plan::{ConfigNotice, PlannedListener};
 #[doc(hidden)]
 pub use {
     lifecycle::{Harness, extension},
-    plan::factories::TEST_SCHEME,
+    plan::factories::{StandIn, TEST_SCHEME},
 };

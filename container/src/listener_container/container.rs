@@ -150,6 +150,12 @@ impl ListenerContainer {
         shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
     }
 
+    /// Returns the steady time until which middleware has paused the container.
+    pub(crate) fn paused_until(&self) -> Option<corriere_core::Timestamp> {
+        let shared = self.shared();
+        shared.chain().pause(&shared.settings.clock).map(|pause| pause.until)
+    }
+
     /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
     pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
         let windows = self.shared().pool().windows();

@@ -55,6 +55,7 @@ impl IdempotentConsumer {
             }
         }
         if new_deliveries.is_empty() {
+            invocation.was_duplicate = true;
             return Ok(Outcome::DONE);
         }
         invocation.set_deliveries(new_deliveries);

@@ -228,6 +228,15 @@ impl ConnectionFactory {
         Self { url: Arc::new(url), ..self.clone() }
     }
 
+    /// Returns a factory that behaves as if its URL had `jms.sendAcksAsync=false`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn waiting_for_acks(self) -> Self {
+        let mut url = FactoryUrl::clone(&self.url);
+        url.options.send_acks_async = Some(false);
+        Self { url: Arc::new(url), ..self }
+    }
+
     /// Returns a factory that never moves to a listed broker, unless its URL has `updateURIsSupported=true`.
     #[doc(hidden)]
     #[must_use]

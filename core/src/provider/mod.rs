@@ -19,6 +19,7 @@ mod event;
 mod lag;
 mod mailbox;
 mod password_source;
+mod profile;
 pub mod quota;
 mod receipt;
 mod rollback;
@@ -46,6 +47,8 @@ pub use mailbox::{
     MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
 };
 pub use password_source::{Password, PasswordSource};
+#[doc(hidden)]
+pub use profile::Profile;
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, missing_feature, provider_for};
@@ -116,6 +119,13 @@ pub trait Provider: Debug + Send + Sync {
 
     /// Returns the prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
     fn fixed_prefetch(&self) -> Option<u32> {
+        None
+    }
+
+    /// Describes the broker to the test kit, which applies these rules and those of the other methods without connecting.
+    /// Returns `None` for Corriere's own broker.
+    #[doc(hidden)]
+    fn profile(&self) -> Option<Profile> {
         None
     }
 

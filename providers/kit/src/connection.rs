@@ -19,6 +19,11 @@ use crate::router::{Request, Router};
 const KIT_CAPABILITIES: &[Capability] =
     &[Capability::DupsOkAcknowledge, Capability::ExplicitCredit, Capability::IndividualAcknowledge];
 
+/// Returns the capabilities of every connection of the driver.
+pub(crate) fn capabilities<D: Driver>() -> Capabilities {
+    Capabilities::of(&[KIT_CAPABILITIES, D::CAPABILITIES].concat())
+}
+
 /// A provider connection, which forwards commands to a `Router` task. If the connection is dropped, the task
 /// processes the commands that were already submitted and then exits.
 pub(crate) struct Connection<D: Driver> {
@@ -46,7 +51,7 @@ impl<D: Driver> Connection<D> {
             router.run(receiver).await;
             ended.cancel();
         });
-        let capabilities = Capabilities::of(&[KIT_CAPABILITIES, D::CAPABILITIES].concat());
+        let capabilities = capabilities::<D>();
         Ok(Self { driver, capabilities, context, link: Arc::downgrade(&link), requests })
     }
 

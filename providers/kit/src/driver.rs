@@ -36,6 +36,14 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// to `false` if a later batch can overtake one that the link has to repeat. Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
 
+    /// Whether the broker drops a message whose duplicate id it has seen. If not, the broker of a `#[corriere::test]`
+    /// keeps such a message too. Default: `false`.
+    const DETECTS_DUPLICATES: bool = false;
+
+    /// The size of the largest message that a server with default settings accepts, if the client cannot learn the
+    /// real limit. Only a `#[corriere::test]` applies it. Default: `None`.
+    const DEFAULT_MAX_BYTES: Option<usize> = None;
+
     /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected
     /// composite destinations, virtual and advisory topics, consumer priorities and wildcards in queue names.
     ///

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
+use corriere_core::provider::{
+    ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+};
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;
 
 use crate::checks;
-use crate::connection::Connection;
+use crate::connection::{Connection, capabilities};
 use crate::driver::{Driver, Link};
 
 /// Registers a driver for a URL scheme: `register_driver!("acme", AcmeDriver::parse)`.
@@ -84,6 +86,15 @@ impl<D: Driver> Provider for KitProvider<D> {
 
     fn fixed_prefetch(&self) -> Option<u32> {
         D::PREFETCH
+    }
+
+    fn profile(&self) -> Option<Profile> {
+        Some(Profile {
+            name: D::NAME,
+            capabilities: capabilities::<D>(),
+            detects_duplicates: D::DETECTS_DUPLICATES,
+            default_max_bytes: D::DEFAULT_MAX_BYTES,
+        })
     }
 
     async fn connect(

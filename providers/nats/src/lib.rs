@@ -56,6 +56,8 @@ impl Driver for NatsDriver {
 
     const PREFETCH: Option<u32> = None;
 
+    const DETECTS_DUPLICATES: bool = true;
+
     const CAN_PIPELINE_OUTPUTS: bool = false;
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {

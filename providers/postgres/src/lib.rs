@@ -70,6 +70,8 @@ impl Driver for PostgresDriver {
 
     const PREFETCH: Option<u32> = None;
 
+    const DETECTS_DUPLICATES: bool = true;
+
     fn check_message(
         &self,
         to: &Destination,

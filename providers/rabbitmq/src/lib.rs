@@ -48,6 +48,8 @@ impl Driver for Endpoint {
     /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a much smaller size
     /// would limit the throughput of fast handlers.
     const PREFETCH: Option<u32> = Some(250);
+    /// The `max_message_size` of RabbitMQ 4.
+    const DEFAULT_MAX_BYTES: Option<usize> = Some(16 * 1024 * 1024);
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)

@@ -73,7 +73,7 @@ fn add_queues(draft: &mut Draft<'_>) {
     }
 }
 
-fn only_postgres_source(configuration: &Configuration) -> Option<&DataSourceConfig> {
+pub(super) fn only_postgres_source(configuration: &Configuration) -> Option<&DataSourceConfig> {
     let [table] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return None };
     // The data source's bean reports an invalid URL.
     let source = DataSource::from_url(&table.url.value.0).ok()?;

@@ -6,13 +6,17 @@ use std::path::PathBuf;
 use corriere_config::Document;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::harness;
-use corriere_core::ConnectionId;
+use corriere_container::listener::Invocation;
+use corriere_core::{ConnectionFactory, ConnectionId};
 use corriere_database::{DataSource, Dialect, SqlError};
 use sha2::{Digest, Sha256};
 use sqlx::{Connection, Executor};
 
-use super::defaults::{SAGA_DATABASE_KEY, needs_saga_database, saga_database_url, with_options};
-use crate::saga::{SagaStore, assume_caught_up};
+use super::defaults::{
+    SAGA_DATABASE_KEY, needs_saga_database, only_postgres_source, saga_database_url, with_options,
+};
+use crate::inbox::UnitOfWork;
+use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
 /// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
 #[derive(Debug)]
@@ -99,4 +103,27 @@ pub fn assume_sagas_caught_up(application: &Application) {
     for store in application.beans().all::<SagaStore>() {
         assume_caught_up(&store, &application.listener_registry());
     }
+}
+
+/// Returns a factory for the queues that an application with this configuration would keep in its PostgreSQL database.
+#[must_use]
+pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
+    if !document.contains(&["data_sources"])
+        || document.contains(&["connection_factories"])
+        || document.contains(&["broker"])
+    {
+        return None;
+    }
+    let (configuration, _) = document.read_partial(&[]);
+    ConnectionFactory::from_url(&only_postgres_source(&configuration)?.url.value.0).ok()
+}
+
+/// Returns whether the container will commit a database transaction for this call.
+pub fn has_transaction(invocation: &mut Invocation) -> bool {
+    UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction())
+}
+
+/// Makes a saga leave the message to the broker if this call is postponed, as it does while its database is unreachable.
+pub fn leave_to_broker(invocation: &mut Invocation) {
+    forget_instance(invocation);
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_container::beans::{Bean, BeanArgument, Beans};
+use corriere_container::listener::Invocation;
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use corriere_templates::DestinationResolver;
 use corriere_templates::send_middleware::SendChain;
@@ -74,5 +75,12 @@ impl SagaListener {
             return Destination::queue(self.destination.name()).ok();
         }
         Destination::queue(&format!("saga.{}.{method}", self.saga)).ok()
+    }
+}
+
+/// Makes a call forget the instance that its step has locked, as if the step had not reached the database.
+pub(crate) fn forget_instance(invocation: &mut Invocation) {
+    if let Some(context) = invocation.participant::<SagaContext>() {
+        context.target = None;
     }
 }

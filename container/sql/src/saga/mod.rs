@@ -36,6 +36,7 @@ use serde::de::DeserializeOwned;
 
 pub use self::admission::{SagaRole, SagaRoute};
 pub use self::call::SagaCall;
+pub(crate) use self::context::forget_instance;
 pub use self::input::SagaInput;
 pub(crate) use self::layer::SagaLayer;
 pub use self::reader::{SagaError, SagaSnapshot, Sagas};

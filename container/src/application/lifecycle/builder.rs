@@ -19,7 +19,7 @@ use super::registrar::Launcher;
 use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
-use crate::application::plan::factories::NamedFactory;
+use crate::application::plan::factories::{NamedFactory, StandIn};
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
@@ -77,8 +77,10 @@ pub struct ApplicationBuilder {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Harness {
-    /// The URL to which every configured connection factory connects instead. Each keeps its options.
+    /// The URL of the test's broker, which an application without a connection factory gets.
     pub url: String,
+    /// Replaces that factory, or each configured one.
+    pub stand_in: Arc<dyn StandIn>,
     /// The observer that every listener container notifies of its deliveries.
     pub observer: Arc<dyn DeliveryObserver>,
 }
@@ -275,7 +277,7 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Returns the URL that replaces those of the configured connection factories under the test kit.
+    /// Returns the URL of the test kit's broker, under the test kit.
     fn test_url(&self) -> Option<&str> {
         self.harness.as_ref().map(|harness| harness.url.as_str())
     }
@@ -510,6 +512,7 @@ impl ApplicationBuilder {
             factories: &in_code,
             beans: &self.beans,
             url: self.test_url(),
+            stand_in: self.harness.as_ref().map(|harness| &*harness.stand_in),
             listeners,
             clock: &self.clock,
             plannings,

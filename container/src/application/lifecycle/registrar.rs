@@ -135,6 +135,7 @@ impl Launcher {
             factories: &[],
             beans: &beans,
             url: None,
+            stand_in: None,
             listeners,
             clock: &self.clock,
             plannings: &extension::plannings(),

@@ -26,6 +26,15 @@ pub struct NamedFactory {
     pub location: Option<Location>,
 }
 
+/// Leads an application's connection factories to the broker of a test.
+pub trait StandIn: fmt::Debug + Send + Sync {
+    /// Returns the factory that takes the place of `configured`.
+    ///
+    /// # Errors
+    /// Fails if the provider of `configured` is not linked, or does not accept its address.
+    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, Error>;
+}
+
 impl NamedFactory {
     /// Returns this factory's name and masked URL for the validation report.
     pub(crate) fn summary(&self) -> PlannedFactory {
@@ -104,16 +113,8 @@ pub(crate) fn factories(
             continue;
         }
         let url = &table.url_with_options();
-        let result = match inputs.url {
-            Some(override_url) => {
-                let separator = if override_url.contains('?') { '&' } else { '?' };
-                // The options of the replaced provider do not apply.
-                let options = match partition_options(url).0.as_str() {
-                    "" => String::new(),
-                    options => format!("{separator}{options}"),
-                };
-                ConnectionFactory::from_url(&format!("{override_url}{options}"))
-            }
+        let result = match inputs.stand_in {
+            Some(stand_in) => ConnectionFactory::from_url(url).and_then(|it| stand_in.replace(&it)),
             None => ConnectionFactory::from_url(&with_preset(url, configuration)),
         };
         match result {
@@ -142,7 +143,14 @@ pub(crate) fn factories(
         // If no factory is defined, add a default one that connects to the embedded broker.
         let broker = configuration.local_provider.as_ref().map(|broker| format!("vm://{}", broker.name));
         let url = inputs.url.map(str::to_owned).or(broker);
-        match url.map(|url| ConnectionFactory::from_url(&with_preset(&url, configuration))) {
+        let create = |url: String| {
+            let factory = ConnectionFactory::from_url(&with_preset(&url, configuration))?;
+            match inputs.stand_in {
+                Some(stand_in) => stand_in.replace(&factory),
+                None => Ok(factory),
+            }
+        };
+        match url.map(create) {
             Some(Ok(factory)) => {
                 let location = Some(Location::in_code("connection_factories.default"));
                 factories.push(NamedFactory { name: "default".to_owned(), factory, location });

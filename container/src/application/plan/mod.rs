@@ -28,7 +28,7 @@ pub use notice::ConfigNotice;
 
 use self::beans::{BeanPlan, PlannedConverter, PlannedTemplate, ProvidedBean, WiredBeans};
 use self::converters::{COMPOSITE, ConverterSettings, missing_feature};
-use self::factories::{NamedFactory, factories};
+use self::factories::{NamedFactory, StandIn, factories};
 use self::planning::{Arguments, DataSourcePlan, ListenerPlans, Planning};
 use self::type_names::{check_type_name, converter_types};
 use crate::beans::{BeanOwner, BeanType, Dependent};
@@ -54,8 +54,9 @@ pub(super) struct PlanInputs<'a> {
     pub(super) factories: &'a [(String, ConnectionFactory)],
     /// Beans registered in code.
     pub(super) beans: &'a [ProvidedBean],
-    /// Overrides the URL of every configured connection factory.
+    /// The URL of the test kit's broker, under the test kit.
     pub(super) url: Option<&'a str>,
+    pub(super) stand_in: Option<&'a dyn StandIn>,
     pub(super) listeners: &'a [ListenerDef],
     pub(super) clock: &'a Clock,
     pub(super) plannings: &'a [&'static dyn Planning],

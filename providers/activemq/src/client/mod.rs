@@ -68,10 +68,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::cargo_feature;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
 
 use self::address::Address;
+use crate::codec::DEFAULT_MAXIMUM_FRAME_SIZE;
+use crate::codec::primitive::PrimitiveMap;
+use crate::dialect::Dialect;
 
 inventory::submit! { ProviderScheme { scheme: "tcp", open: |address| open("tcp", address) } }
 inventory::submit! { ProviderScheme { scheme: "nio", open: |address| open("nio", address) } }
@@ -100,6 +103,16 @@ struct TcpProvider {
 
 #[async_trait]
 impl Provider for TcpProvider {
+    /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
+    fn profile(&self) -> Option<Profile> {
+        Some(Profile {
+            name: "ActiveMQ",
+            capabilities: state::capabilities(Dialect::of(&PrimitiveMap::default())),
+            detects_duplicates: false,
+            default_max_bytes: Some(DEFAULT_MAXIMUM_FRAME_SIZE),
+        })
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,

@@ -35,41 +35,39 @@ pub(super) struct Peer {
     pub(super) listed_at_login: Option<Vec<BrokerSubscriptionInfo>>,
 }
 
-impl Peer {
-    /// Returns the broker's capabilities. Only Corriere supports broker-side redelivery.
-    pub(super) fn capabilities(&self) -> Capabilities {
-        let mut capabilities = vec![
-            Capability::ExplicitCredit,
-            Capability::IndividualAcknowledge,
-            Capability::DupsOkAcknowledge,
-            Capability::DistributedTransactions,
-            Capability::Browse,
-            Capability::Wildcards,
-            Capability::CompositeDestinations,
-            Capability::VirtualTopics,
-            Capability::RetroactiveConsumers,
-            Capability::Selectors,
-            Capability::MessageGroups,
-            Capability::ExclusiveConsumers,
-            Capability::DurableAcknowledge,
-            Capability::Scheduling,
-            Capability::TemporaryDestinations,
-            Capability::DurableSubscriptions,
-            Capability::Events,
-            Capability::AsyncSend,
-            Capability::Authentication,
-        ];
-        if self.dialect.has_broker_redelivery() {
-            capabilities.push(Capability::BrokerRedelivery);
-        }
-        if self.dialect.has_shared_subscriptions() {
-            capabilities.push(Capability::SharedSubscriptions);
-        }
-        if self.dialect.has_replace_keys() {
-            capabilities.push(Capability::ReplaceKeys);
-        }
-        Capabilities::of(&capabilities)
+/// Returns the capabilities of a broker that speaks `dialect`. Only Corriere supports broker-side redelivery.
+pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
+    let mut capabilities = vec![
+        Capability::ExplicitCredit,
+        Capability::IndividualAcknowledge,
+        Capability::DupsOkAcknowledge,
+        Capability::DistributedTransactions,
+        Capability::Browse,
+        Capability::Wildcards,
+        Capability::CompositeDestinations,
+        Capability::VirtualTopics,
+        Capability::RetroactiveConsumers,
+        Capability::Selectors,
+        Capability::MessageGroups,
+        Capability::ExclusiveConsumers,
+        Capability::DurableAcknowledge,
+        Capability::Scheduling,
+        Capability::TemporaryDestinations,
+        Capability::DurableSubscriptions,
+        Capability::Events,
+        Capability::AsyncSend,
+        Capability::Authentication,
+    ];
+    if dialect.has_broker_redelivery() {
+        capabilities.push(Capability::BrokerRedelivery);
     }
+    if dialect.has_shared_subscriptions() {
+        capabilities.push(Capability::SharedSubscriptions);
+    }
+    if dialect.has_replace_keys() {
+        capabilities.push(Capability::ReplaceKeys);
+    }
+    Capabilities::of(&capabilities)
 }
 
 #[derive(Debug)]
