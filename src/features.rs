@@ -20,7 +20,7 @@ pub mod __private {
     pub use corriere_testing::run_test;
 }
 
-/// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, and the
+/// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, a converter its type, and the
 /// exporter of traces its layer.
 mod linked {
     #[cfg(feature = "openwire")]
@@ -39,6 +39,8 @@ mod linked {
     use corriere_observability as _;
     #[cfg(feature = "rabbitmq")]
     use corriere_rabbitmq as _;
+    #[cfg(feature = "schema-registry")]
+    use corriere_schema_registry as _;
     #[cfg(feature = "stomp")]
     use corriere_stomp as _;
     #[cfg(feature = "xmpp")]

@@ -5,13 +5,16 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use corriere_templates::TemplateError;
+use corriere_templates::{ConversionError, TemplateError};
 
 use super::ShuttingDown;
 use crate::settlement::Disposition;
 
 /// A postponed message keeps its position and has no limit, so without a delay it would starve the others.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
+
+/// The time after which a message asks for its schema again.
+const SCHEMA_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type DynError = dyn StdError + Send + Sync;
 
@@ -116,6 +119,16 @@ impl ListenerError {
     pub fn into_outage(mut self) -> Self {
         self.0.condition = Some(Condition::Outage);
         self
+    }
+
+    /// Creates the error of a failed conversion. Another attempt would fail in the same way, unless a schema is unavailable.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_conversion(error: ConversionError) -> Self {
+        if matches!(error, ConversionError::Unavailable { .. }) {
+            return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
+        }
+        Self::dead_letter(error)
     }
 
     pub(crate) fn is_outage(&self) -> bool {

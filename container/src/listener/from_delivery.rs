@@ -187,7 +187,7 @@ pub(super) fn decode<T: DeserializeOwned>(
         // The converter cannot decode an empty body, but `Option<T>` and `()` can represent it.
         let unit: UnitDeserializer<UnitError> = ().into_deserializer();
         let absent = is_absent(message.body()).then(|| T::deserialize(unit).ok()).flatten();
-        absent.ok_or_else(|| ListenerError::dead_letter(error))
+        absent.ok_or_else(|| ListenerError::of_conversion(error))
     })
 }
 

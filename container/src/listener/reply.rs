@@ -155,7 +155,7 @@ impl<T: Serialize> IntoReply<returned::Value> for T {
         match kind_of(&self) {
             ReplyKind::Empty => Ok(None),
             ReplyKind::Value => {
-                converter.encode(&self).map_err(ListenerError::dead_letter)?.into_reply(converter)
+                converter.encode(&self).map_err(ListenerError::of_conversion)?.into_reply(converter)
             }
             // The macro cannot detect a nested `Result`, whose error must not be sent as a reply.
             ReplyKind::Result => Err(ListenerError::redeliver(
@@ -171,7 +171,7 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         self,
         converter: &dyn MessageConverter,
     ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
-        let mut message = converter.encode(&self.value).map_err(ListenerError::dead_letter)?;
+        let mut message = converter.encode(&self.value).map_err(ListenerError::of_conversion)?;
         for (name, value) in self.properties {
             message.set_property(&name, value).map_err(ListenerError::dead_letter)?;
         }

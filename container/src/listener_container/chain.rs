@@ -9,8 +9,8 @@ use corriere_core::panic::catch_panic_sync;
 use super::ContainerSettings;
 use crate::beans::{Bean, BeanError, Beans};
 use crate::middleware::{
-    ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, IdempotentConsumer, KeyStore,
-    MemoryKeyStore, Middleware, Pause, RateLimit, Timeout,
+    ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
+    IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, Timeout,
 };
 
 /// The beans, middleware and error handler that a container uses when it calls the listener's handler.
@@ -26,6 +26,9 @@ impl Chain {
     pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
         let mut layers = settings.layers.clone();
+        if settings.converter.schemas().is_some() {
+            layers.insert(0, Arc::new(FetchSchemas));
+        }
         if let Some(job) = &settings.job {
             layers.push(Arc::clone(job) as _);
         }

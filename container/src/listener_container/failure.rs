@@ -140,6 +140,12 @@ fn classify(error: &ListenerError) -> CauseKind {
             Some(TemplateError::Client(error)) => Some(error),
             Some(TemplateError::Batch { source, .. }) => Some(&**source),
             Some(TemplateError::ReplyTimeout { was_accepted: false, .. }) => return CauseKind::Resource,
+            Some(TemplateError::Conversion(ConversionError::Unavailable { .. })) => {
+                return CauseKind::Resource;
+            }
+            _ if matches!(error.downcast_ref(), Some(ConversionError::Unavailable { .. })) => {
+                return CauseKind::Resource;
+            }
             _ => error.downcast_ref::<Error>(),
         };
         if client_error.is_some_and(Error::is_back_pressure) {

@@ -6,6 +6,7 @@
 
 mod circuit_breaker;
 mod error_handler;
+mod fetch_schemas;
 mod idempotent;
 mod key_store;
 mod layer;
@@ -18,6 +19,7 @@ pub use async_trait::async_trait;
 pub(crate) use circuit_breaker::CircuitBreaker;
 pub(crate) use error_handler::DEFAULT_ERROR_HANDLER;
 pub use error_handler::ErrorHandler;
+pub(crate) use fetch_schemas::FetchSchemas;
 pub(crate) use idempotent::IdempotentConsumer;
 pub use key_store::{KeyStore, MemoryKeyStore};
 pub(crate) use layer::ApplicationMiddleware;

@@ -272,7 +272,7 @@ pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
     /// The components by name: `application`, `broker`, `member`, `bridges.NAME.DIRECTION`, `listeners.ID`,
-    /// `jobs.ID`, `connection_factories.NAME` and `data_sources.NAME`.
+    /// `jobs.ID`, `connection_factories.NAME`, `data_sources.NAME` and `message_converters.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }
 

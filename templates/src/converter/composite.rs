@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::Message;
 
-use super::{ConversionError, JsonConverter, MessageConverter, TypeIds, Visit};
+use super::{ConversionError, JsonConverter, MessageConverter, SchemaSource, TypeIds, Visit};
 
 /// A converter that delegates each message to one of several converters.
 ///
@@ -46,6 +46,8 @@ impl MessageConverter for CompositeConverter {
         for converter in &self.converters {
             match converter.to_message(value) {
                 Ok(message) => return Ok(message),
+                // An outage must not change the format.
+                Err(error @ ConversionError::Unavailable { .. }) => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
@@ -91,5 +93,9 @@ impl MessageConverter for CompositeConverter {
 
     fn type_ids(&self) -> Option<&TypeIds> {
         self.converters.iter().find_map(|converter| converter.type_ids())
+    }
+
+    fn schemas(&self) -> Option<&dyn SchemaSource> {
+        self.converters.iter().find_map(|converter| converter.schemas())
     }
 }

@@ -76,6 +76,13 @@ pub enum ConversionError {
         /// The deserializer's error message.
         reason: String,
     },
+    /// The converter cannot get a schema from its registry now. This says nothing about the message or the value, and
+    /// does not cost a listener's message a delivery attempt.
+    #[error("the conversion must wait: {reason}")]
+    Unavailable {
+        /// The cause of the failure.
+        reason: String,
+    },
 }
 
 /// Identifies the message whose conversion failed with a [`ConversionError`].

@@ -29,6 +29,7 @@ mod object;
 #[cfg(feature = "protobuf")]
 mod protobuf;
 mod read_value;
+mod schemas;
 mod serializer_methods;
 #[cfg(feature = "xml")]
 mod soap;
@@ -59,10 +60,14 @@ pub use self::msgpack::MessagePackConverter;
 pub use self::object::ObjectConverter;
 #[cfg(feature = "protobuf")]
 pub use self::protobuf::{PROTOBUF_CONTENT_TYPE, Proto};
+#[doc(hidden)]
+pub use self::schemas::{SchemaFetch, SchemaSource};
 #[cfg(feature = "xml")]
 pub use self::soap::SoapConverter;
 pub use self::text::TextConverter;
 pub use self::type_id::{TypeIdConverter, TypeIds};
+#[doc(hidden)]
+pub use self::type_name::serialized_name;
 #[cfg(feature = "xml")]
 pub use self::xml::XmlConverter;
 
@@ -140,6 +145,12 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     /// Returns the reply that tells the sender of `request` that the listener has given up on it, for a format that has
     /// such replies. `reason` is safe to reveal, and `is_invalid` is `true` if the sender is at fault. Default: `None`.
     fn failure_reply(&self, _request: &Message, _reason: &str, _is_invalid: bool) -> Option<Message> {
+        None
+    }
+
+    /// Returns the converter's schemas if it has to look them up on a server. Default: `None`.
+    #[doc(hidden)]
+    fn schemas(&self) -> Option<&dyn SchemaSource> {
         None
     }
 }

@@ -121,6 +121,11 @@ pub(super) fn encode(
     full_name: &str,
     value: &dyn erased_serde::Serialize,
 ) -> Result<Message, ConversionError> {
+    if converter.schemas().is_some() {
+        return Err(ConversionError::write(
+            "a `schema_registry` converter sends only Avro; use another converter to send Protobuf without framing",
+        ));
+    }
     let mut message = BytesConverter.to_message(value)?;
     message.set_property(Properties::CONTENT_TYPE, PROTOBUF_CONTENT_TYPE)?;
     message.set_property(converter.type_id_property(), mapped_id(converter, full_name))?;
@@ -156,6 +161,11 @@ fn checked_body(
             expected: expected.to_owned(),
             target: None,
         });
+    }
+    if let Some(schemas) = converter.schemas()
+        && !matches!(message.body(), Body::Empty)
+    {
+        return schemas.protobuf_body(message);
     }
     match message.body() {
         Body::Bytes(body) => Ok(body.as_bytes().clone()),

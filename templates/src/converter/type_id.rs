@@ -7,7 +7,7 @@ use corriere_core::{Message, Properties, Value};
 use serde::de::DeserializeOwned;
 
 use super::type_name::{deserialized_name, serialized_name, target_name};
-use super::{ConversionError, MessageConverter, Visit};
+use super::{ConversionError, MessageConverter, SchemaSource, Visit};
 
 /// The settings of a [`TypeIdConverter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,6 +147,10 @@ impl MessageConverter for TypeIdConverter {
 
     fn type_ids(&self) -> Option<&TypeIds> {
         Some(&self.ids)
+    }
+
+    fn schemas(&self) -> Option<&dyn SchemaSource> {
+        self.inner.schemas()
     }
 }
 

@@ -27,7 +27,7 @@ impl de::Error for Stop {
 }
 
 /// Returns the serde type name of `value`, or `None` for unnamed types such as numbers and lists.
-pub(super) fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
+pub fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
     let name = Cell::new(None);
     // The probe aborts at the first call, so the value is not traversed.
     let _ = value.serialize(Probe(&name));

@@ -136,12 +136,20 @@ impl JmsTemplate {
             }
             Err(error) => return lease.settle(Err(error.into())).await,
         };
-        let outcome = match self.settings.converter.decode(delivery.message()) {
+        let fetched = self.fetch_schema(delivery.message()).await;
+        let outcome = match fetched.and_then(|()| self.settings.converter.decode(delivery.message())) {
             Ok(value) => acknowledge(&delivery).await.map(|()| Some(value)).map_err(Into::into),
             Err(error) => Err(release_unconverted(&lease, &delivery, error).await),
         };
         drop(consumer);
         lease.settle(outcome).await
+    }
+
+    pub(super) async fn fetch_schema(&self, message: &Message) -> Result<(), ConversionError> {
+        match self.settings.converter.schemas() {
+            Some(schemas) => schemas.fetch(message).await,
+            None => Ok(()),
+        }
     }
 
     async fn consumer(
@@ -185,6 +193,7 @@ async fn release_unconverted(
     let kind = match lease.settlement() {
         // The handler decides whether its transaction commits or rolls back.
         Settlement::Joined => return error.into(),
+        _ if matches!(error, ConversionError::Unavailable { .. }) => CauseKind::Resource,
         Settlement::Transacted => CauseKind::Failure,
         Settlement::Auto => CauseKind::Conversion,
     };

@@ -91,9 +91,10 @@ impl<D> SendBuilder<'_, D> {
     where
         D: Carries<T> + RepliesWith<R>,
     {
-        let converter = self.template.message_converter();
+        let (template, converter) = (self.template, self.template.message_converter());
         let request = Arc::new(converter.encode(request)?);
         let reply = self.request(request).await?;
+        template.fetch_schema(&reply).await?;
         Ok(converter.decode(&reply)?)
     }
 

@@ -286,7 +286,7 @@ impl SagaCall {
         }
         for (destination, message) in saga.sends {
             let destination = destination.resolve(&*listener.resolver).map_err(ListenerError::dead_letter)?;
-            let mut message = message.map_err(ListenerError::dead_letter)?;
+            let mut message = message.map_err(ListenerError::of_conversion)?;
             let span = listener.send_chain.run(&destination, &mut message)?;
             // The session collects the message for the outbox.
             let observation = SendObservation::start(span, &destination, &message);

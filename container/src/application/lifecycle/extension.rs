@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::Application;
 pub use super::signals::Signals;
 use crate::application::Error;
+pub use crate::application::plan::converters::ExternalConverter;
 pub use crate::application::plan::data_source::DataSourceBean;
 pub use crate::application::plan::factories::{NamedFactory, check_address, vm_name};
 pub use crate::application::plan::in_definition;

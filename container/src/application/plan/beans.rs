@@ -9,7 +9,7 @@ use corriere_templates::{
     CompositeConverter, ConverterType, JmsTemplate, JmsTemplateBuilder, MessageConverter,
 };
 
-use super::converters::ConverterSettings;
+use super::converters::{ConverterSettings, ExternalConverter};
 use super::data_source::DataSourceBean;
 use super::type_names::check_type_name;
 use crate::beans::{
@@ -203,6 +203,30 @@ impl BeanPlan {
         let found = BeanType::all().find(|found| found.name == table.converter_type.value);
         let found = found.ok_or_else(|| vec![BeanRequest::of::<dyn MessageConverter>()]);
         self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
+    }
+
+    /// Adds a converter from a `[message_converters.NAME]` table whose type another crate supplies.
+    pub(super) fn add_external_converter(
+        &mut self,
+        name: &str,
+        table: &MessageConverterConfig,
+        found: &ExternalConverter,
+        is_test: bool,
+        problems: &mut ConfigErrors,
+    ) {
+        let settings = BeanSettings::from(&table.settings);
+        match (found.prepare)(settings.clone(), is_test) {
+            Ok(constructor) => {
+                let owner = BeanOwner::Configuration(table.location.clone());
+                let provided = vec![BeanRequest::of::<dyn MessageConverter>()];
+                self.add(name, owner, provided, Vec::new(), Some(Source::Constructor(constructor)));
+            }
+            Err(source) => {
+                let location = settings.location_of(&source).unwrap_or(&table.location).clone();
+                problems.push(ConfigError::Bean { location, source: source.into() });
+                self.add_invalid_converter(name, &table.location);
+            }
+        }
     }
 
     /// Adds a converter that is referenced by its type name and has no configuration table.

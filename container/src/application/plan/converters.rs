@@ -7,12 +7,29 @@ use corriere_core::Properties;
 use corriere_templates::{MessageConverter, TypeIdConverter, TypeIds};
 use serde::Deserialize;
 
-use crate::beans::BeanSettings;
+use crate::beans::{BeanBuildError, BeanConstructor, BeanSettings};
 use crate::config::{ConfigError, MessageConverterConfig, Setting};
 
 /// The type name of the composite converter, which delegates to the converters listed in its `converters`
 /// key.
 pub(super) const COMPOSITE: &str = "composite";
+
+/// A type of converter that another crate supplies, and that needs a table. Register it with `inventory::submit!`.
+#[derive(Debug)]
+pub struct ExternalConverter {
+    /// The value of the key `type`.
+    pub name: &'static str,
+    /// Reads the other keys, and returns the constructor of a bean that is a `dyn MessageConverter`.
+    pub prepare: fn(settings: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError>,
+}
+
+inventory::collect!(ExternalConverter);
+
+impl ExternalConverter {
+    pub(super) fn named(name: &str) -> Option<&'static Self> {
+        inventory::iter::<Self>().find(|converter| converter.name == name)
+    }
+}
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -97,6 +114,7 @@ pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
     let feature = match named.value.as_str() {
         "xml" | "soap" | "soap12" if !cfg!(feature = "xml") => "xml",
         "msgpack" if !cfg!(feature = "msgpack") => "msgpack",
+        "schema_registry" if ExternalConverter::named(&named.value).is_none() => "schema-registry",
         _ => return None,
     };
     Some(ConfigError::Value {

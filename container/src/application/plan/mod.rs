@@ -4,7 +4,7 @@
 pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
-mod converters;
+pub(super) mod converters;
 pub(super) mod data_source;
 pub(super) mod defaults;
 pub(super) mod factories;
@@ -27,7 +27,7 @@ pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
 
 use self::beans::{BeanPlan, PlannedConverter, PlannedTemplate, ProvidedBean, WiredBeans};
-use self::converters::{COMPOSITE, ConverterSettings, missing_feature};
+use self::converters::{COMPOSITE, ConverterSettings, ExternalConverter, missing_feature};
 use self::factories::{NamedFactory, StandIn, factories};
 use self::planning::{Arguments, DataSourcePlan, ListenerPlans, Planning};
 use self::type_names::{check_type_name, converter_types};
@@ -157,6 +157,15 @@ impl Planner<'_> {
 
     fn add_converter(&mut self, name: &str, table: &MessageConverterConfig) {
         let named = &table.converter_type;
+        if let Some(found) = ExternalConverter::named(&named.value) {
+            return self.beans.add_external_converter(
+                name,
+                table,
+                found,
+                self.inputs.url.is_some(),
+                self.problems,
+            );
+        }
         if let Err(error) = check_type_name("message converter type", named, converter_types()) {
             self.problems.push(missing_feature(named).unwrap_or(error));
             return self.beans.add_invalid_converter(name, &table.location);

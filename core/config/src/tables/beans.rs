@@ -39,8 +39,8 @@ pub struct MessageConverterConfig {
     #[key(computed = TableReader::table_location)]
     pub location: Location,
     /// `"json"`, `"text"`, `"bytes"`, `"map"`, `"object"`, `"xml"`, `"soap"`, `"soap12"`, `"msgpack"`, `"composite"`,
-    /// or the type name of a `#[corriere::bean]` that implements `MessageConverter`. All other keys are passed to
-    /// that bean's constructor.
+    /// `"schema_registry"`, or the type name of a `#[corriere::bean]` that implements `MessageConverter`. All other keys
+    /// are passed to that bean's constructor.
     #[key(name = "type", expects = "the type name of a message converter, such as \"json\"")]
     #[key(equivalent = "`MessageConverter`")]
     pub converter_type: Setting<String>,

@@ -1,0 +1,96 @@
+//! The schemas of received messages, by id.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hashlink::LruCache;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
+
+use crate::client::{Client, Failure, Format};
+
+/// Senders choose the ids, so their number needs a limit. Java's client has the same.
+const MAX_ENTRIES: usize = 1000;
+/// The time for which a failed lookup is not repeated. A schema itself never changes.
+const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
+/// The time for which health reports a failed lookup. A waiting message repeats it sooner, unless another process takes it.
+const OUTAGE_LIFETIME: Duration = Duration::from_secs(30);
+
+/// One lookup, which all messages with its id share.
+type Entry = Arc<OnceCell<Lookup>>;
+
+struct Lookup {
+    result: Result<Format, Failure>,
+    ended_at: Instant,
+}
+
+struct Outage {
+    schema_id: i32,
+    reason: String,
+    seen_at: Instant,
+}
+
+pub(crate) struct Cache {
+    client: Arc<Client>,
+    entries: Mutex<LruCache<i32, Entry>>,
+    outage: Mutex<Option<Outage>>,
+}
+
+impl Cache {
+    pub(crate) fn new(client: Arc<Client>) -> Self {
+        Self { client, entries: Mutex::new(LruCache::new(MAX_ENTRIES)), outage: Mutex::default() }
+    }
+
+    /// Returns a schema, and asks the registry if necessary. Cancel safe.
+    pub(crate) async fn fetch(&self, id: i32) -> Result<Format, Failure> {
+        let entry = self.entry(id);
+        entry.get_or_init(|| self.look_up(id)).await.result.clone()
+    }
+
+    /// Returns the result of the last lookup. Unless that is a schema, it starts another for the caller's next attempt.
+    pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
+        let known = self.entries.lock().get(&id).and_then(|entry| Some(entry.get()?.result.clone()));
+        let result =
+            known.unwrap_or_else(|| Err(Failure::Unreachable(format!("schema {id} is being looked up"))));
+        if result.is_err()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let cache = Arc::clone(self);
+            runtime.spawn(async move { drop(cache.fetch(id).await) });
+        }
+        result
+    }
+
+    /// Returns why a message is waiting for its schema, if one is.
+    pub(crate) fn outage(&self) -> Option<String> {
+        let outage = self.outage.lock();
+        let recent = outage.as_ref().filter(|outage| outage.seen_at.elapsed() < OUTAGE_LIFETIME)?;
+        Some(format!("messages with schema {} are waiting: {}", recent.schema_id, recent.reason))
+    }
+
+    fn entry(&self, id: i32) -> Entry {
+        let is_outdated =
+            |lookup: &Lookup| lookup.result.is_err() && lookup.ended_at.elapsed() >= FAILURE_LIFETIME;
+        let mut entries = self.entries.lock();
+        if let Some(entry) = entries.get(&id)
+            && !entry.get().is_some_and(is_outdated)
+        {
+            return Arc::clone(entry);
+        }
+        let entry = Entry::default();
+        entries.insert(id, Arc::clone(&entry));
+        entry
+    }
+
+    async fn look_up(&self, id: i32) -> Lookup {
+        let result = self.client.run(move |client| client.schema(id)).await;
+        let (mut outage, ended_at) = (self.outage.lock(), Instant::now());
+        if let Err(Failure::Unreachable(reason) | Failure::Denied(reason)) = &result {
+            *outage = Some(Outage { schema_id: id, reason: reason.clone(), seen_at: ended_at });
+        } else {
+            outage.take_if(|outage| outage.schema_id == id);
+        }
+        Lookup { result, ended_at }
+    }
+}

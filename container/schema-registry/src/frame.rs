@@ -1,0 +1,52 @@
+//! The framing: a zero byte, the schema's id in four bytes, and the payload.
+
+use corriere_core::{Body, Message};
+
+const MAGIC: u8 = 0;
+pub(crate) const HEADER_BYTES: usize = 5;
+
+pub(crate) struct Frame<'a> {
+    pub(crate) schema_id: i32,
+    pub(crate) payload: &'a [u8],
+}
+
+impl<'a> Frame<'a> {
+    /// Returns `None` if the body of `message` is not framed.
+    pub(crate) fn of(message: &'a Message) -> Option<Self> {
+        let body: &[u8] = match message.body() {
+            Body::Bytes(body) => body.as_bytes(),
+            // A provider takes a record for text if its content type says JSON.
+            Body::Text(Some(text)) => text.as_bytes(),
+            _ => return None,
+        };
+        let (&[MAGIC, a, b, c, d], payload) = body.split_first_chunk::<HEADER_BYTES>()? else { return None };
+        Some(Self { schema_id: i32::from_be_bytes([a, b, c, d]), payload })
+    }
+}
+
+/// Returns the start of a body.
+pub(crate) fn header(schema_id: i32) -> Vec<u8> {
+    [&[MAGIC][..], &schema_id.to_be_bytes()].concat()
+}
+
+/// Removes a zigzag varint from the front of `bytes`. Returns `None` if there is no valid one.
+pub(crate) fn take_long(bytes: &mut &[u8]) -> Option<i64> {
+    let mut zigzag = 0_u64;
+    for shift in (0..64).step_by(7) {
+        let byte = *bytes.split_off_first()?;
+        zigzag |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64));
+        }
+    }
+    None
+}
+
+/// Returns what follows the list of indexes with which a Protobuf payload names its message type in the schema.
+pub(crate) fn skip_message_indexes(mut payload: &[u8]) -> Option<&[u8]> {
+    let count = u64::try_from(take_long(&mut payload)?).ok()?;
+    for _ in 0..count {
+        take_long(&mut payload)?;
+    }
+    Some(payload)
+}
