@@ -99,7 +99,9 @@ CREATE INDEX queue_messages_ready ON corriere.queue_messages (queue, priority, i
 CREATE INDEX queue_messages_waiting_in_group ON corriere.queue_messages (queue, group_key, id)
     WHERE state IN ('ready', 'parked') AND group_key IS NOT NULL;
 CREATE INDEX queue_messages_parked ON corriere.queue_messages (queue) WHERE state = 'parked';
-CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key) WHERE state IN ('claimed', 'retrying');
+-- A claim changes `consumer`. If it changed no column of this index, each full page would be searched for old versions.
+CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key, consumer)
+    WHERE state IN ('claimed', 'retrying');
 CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, due_at, id) WHERE state IN ('scheduled', 'retrying');
 CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
 CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
