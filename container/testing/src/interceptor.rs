@@ -1,0 +1,399 @@
+//! The connection of a test with `faults`. It shows each command to the run, and carries out the run's fault.
+//!
+//! A real outage also hits whatever else is under way, differently each time. This one hits only the step that it names,
+//! so that a run can be repeated, and the rest of the test goes as it has planned:
+//!
+//! 1. The struck worker's commands get no answer. No further handler starts on the connection.
+//! 2. The other workers finish their messages.
+//! 3. The broker takes back the unsettled messages, flagged as redelivered, without a delay or an attempt.
+//! 4. The application learns of the loss, and reconnects.
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::identity::MESSAGE_KEY;
+use corriere_core::provider::{
+    Ack, AckKind, Capabilities, Cause, CauseKind, Command, Confirmation, Confirmer, ConnectOptions,
+    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
+};
+use corriere_core::{ConnectionId, Destination, MessageId, SubscriptionId, TransactionId};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::case::{Action, Timing};
+use super::run::{CallId, Operation, RECOVERY_POLL_INTERVAL, Run, Strike, sent_to};
+
+/// How long the loss waits for the other workers, which may be waiting for the struck one.
+const MAX_BYSTANDER_WAIT: Duration = Duration::from_secs(1);
+/// How long the loss waits for an answer of the broker, which may be full.
+const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Interceptor(Arc<Link>);
+
+#[derive(Debug)]
+struct Link {
+    id: ConnectionId,
+    run: Arc<Run>,
+    broker: Arc<dyn ProviderConnection>,
+    inbound: Arc<Inbound>,
+    runtime: Handle,
+    /// The broker may deliver while it takes a command, so never submit one under this lock.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    phase: Phase,
+    /// The commands that fail when the application learns of the loss.
+    unanswered: Vec<Confirmer>,
+    /// The only call that has lost this connection, if it belongs to a template.
+    lost_by: Option<CallId>,
+    transactions: HashMap<TransactionId, Transaction>,
+    /// The latest delivery of each subscription that the client has said it has taken.
+    taken: HashMap<SubscriptionId, u64>,
+    is_volatile: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Phase {
+    #[default]
+    Open,
+    /// Only the struck worker has lost the connection.
+    Failing,
+    Closing,
+    Lost,
+}
+
+#[derive(Debug, Default)]
+struct Transaction {
+    /// The destination of the latest send.
+    destination: Option<Destination>,
+    /// Kept until the commit, which can then go without them.
+    acks: Vec<Ack>,
+}
+
+impl Interceptor {
+    pub(super) async fn connect(
+        broker: &dyn Provider,
+        options: ConnectOptions,
+        client: Arc<dyn DeliverySink>,
+        run: Arc<Run>,
+    ) -> Result<Self, ProviderError> {
+        let id = options.connection.clone();
+        let inbound = Arc::new(Inbound { client: Mutex::new(Some(client)), deliveries: Mutex::default() });
+        let broker = broker.connect(options, Arc::clone(&inbound) as _).await?;
+        Ok(Self(Arc::new(Link {
+            id,
+            run,
+            broker,
+            inbound,
+            runtime: Handle::current(),
+            state: Mutex::default(),
+        })))
+    }
+}
+
+impl ProviderConnection for Interceptor {
+    fn capabilities(&self) -> Capabilities {
+        self.0.broker.capabilities()
+    }
+
+    fn submit(&self, command: Command) -> Receipt {
+        let link = &self.0;
+        let messages = link.settled_by(&command);
+        let call = link.run.find_call(&link.id, &messages);
+        if let Some(receipt) = link.intercept_if_lost(call) {
+            return receipt;
+        }
+        match command {
+            Command::Send(send) => link.send(call, send),
+            Command::Acknowledge(ack) => link.acknowledge(call, ack, &messages),
+            Command::Commit { transaction: transaction @ TransactionId::Local(_), one_phase } => {
+                let Transaction { destination, acks } =
+                    link.state.lock().transactions.remove(&transaction).unwrap_or_default();
+                let call = if messages.is_empty() { call.or_else(|| link.run.find_caller()) } else { call };
+                let commit = Command::Commit { transaction, one_phase };
+                link.take_step(call, Action::Commit, destination.as_ref(), &messages, acks, commit)
+            }
+            other => {
+                link.observe(&other);
+                link.broker.submit(other)
+            }
+        }
+    }
+}
+
+impl Link {
+    /// Returns the messages that `command` acknowledges or releases.
+    fn settled_by(&self, command: &Command) -> Vec<MessageId> {
+        match command {
+            Command::Acknowledge(ack) => self.inbound.messages(ack),
+            Command::Commit { transaction, .. } => {
+                let state = self.state.lock();
+                let acks = state.transactions.get(transaction).into_iter().flat_map(|it| &it.acks);
+                acks.flat_map(|ack| self.inbound.messages(ack)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the receipt of a command that must not reach the broker.
+    fn intercept_if_lost(&self, call: Option<CallId>) -> Option<Receipt> {
+        let is_cut_off = call.is_some_and(|call| self.run.is_cut_off(call));
+        let mut state = self.state.lock();
+        match state.phase {
+            Phase::Open => None,
+            Phase::Failing if !is_cut_off => None,
+            Phase::Failing | Phase::Closing => Some(state.leave_unanswered()),
+            Phase::Lost => Some(lost()),
+        }
+    }
+
+    fn observe(&self, command: &Command) {
+        let mut state = self.state.lock();
+        match command {
+            Command::OpenSubscription(subscribe) => {
+                state.is_volatile |= subscribe.destination.is_topic() && !subscribe.kind.is_durable();
+                self.run.on_subscribed(&subscribe.destination);
+            }
+            Command::MarkDelivered { subscription, number }
+            | Command::CloseSubscription { subscription, last_delivered: number } => {
+                let taken = state.taken.entry(*subscription).or_default();
+                *taken = (*taken).max(*number);
+            }
+            Command::Rollback { transaction, .. } => _ = state.transactions.remove(transaction),
+            _ => {}
+        }
+    }
+
+    fn send(self: &Arc<Self>, call: Option<CallId>, send: SendMessage) -> Receipt {
+        let Some(destination) = send.message.headers().destination.clone() else {
+            return self.broker.submit(Command::Send(send));
+        };
+        if call.is_none()
+            && send.transaction.is_none()
+            && send.message.properties().get(MESSAGE_KEY).is_some()
+        {
+            return self.publish(&destination, send);
+        }
+        let call = call.or_else(|| self.run.find_caller());
+        let Some(transaction) = &send.transaction else {
+            return self.take_step(
+                call,
+                Action::Send,
+                Some(&destination),
+                &[],
+                Vec::new(),
+                Command::Send(send),
+            );
+        };
+        if let Some(call) = call {
+            self.run.add_event(call, sent_to(&destination));
+        }
+        self.state.lock().transactions.entry(transaction.clone()).or_default().destination =
+            Some(destination);
+        self.broker.submit(Command::Send(send))
+    }
+
+    /// Sends an outbox row. A relay that gets no answer sends the row again after a second, so the fault does that at once.
+    fn publish(&self, destination: &Destination, send: SendMessage) -> Receipt {
+        let Some(copy_id) = self.run.on_publish(destination) else {
+            return self.broker.submit(Command::Send(send));
+        };
+        let mut copy = send.clone();
+        Arc::make_mut(&mut copy.message).headers_mut().message_id = Some(copy_id);
+        drop(self.broker.submit(Command::Send(send)));
+        self.broker.submit(Command::Send(copy))
+    }
+
+    fn acknowledge(self: &Arc<Self>, call: Option<CallId>, mut ack: Ack, messages: &[MessageId]) -> Receipt {
+        match (&ack.kind, ack.transaction.clone()) {
+            (_, Some(transaction @ TransactionId::Local(_))) => {
+                self.state.lock().transactions.entry(transaction).or_default().acks.push(ack);
+                return Receipt::ready(Ok(Confirmation::Done));
+            }
+            (AckKind::Standard | AckKind::Individual | AckKind::Durable, None) => {
+                return self.take_step(
+                    call,
+                    Action::Acknowledge,
+                    None,
+                    messages,
+                    Vec::new(),
+                    Command::Acknowledge(ack),
+                );
+            }
+            (AckKind::Redelivered { .. }, None) => {
+                // An error handler may have chosen a delay.
+                if self.run.on_release(&self.id, messages, "returned it to the broker") {
+                    ack.kind = redeliver_at_once();
+                }
+            }
+            (AckKind::Poison { .. }, None) => _ = self.run.on_release(&self.id, messages, "dead-lettered it"),
+            _ => {}
+        }
+        self.broker.submit(Command::Acknowledge(ack))
+    }
+
+    /// Submits `command`, after the `acks` of its transaction, unless the fault strikes.
+    fn take_step(
+        self: &Arc<Self>,
+        call: Option<CallId>,
+        action: Action,
+        destination: Option<&Destination>,
+        messages: &[MessageId],
+        acks: Vec<Ack>,
+        command: Command,
+    ) -> Receipt {
+        let is_volatile = {
+            let state = self.state.lock();
+            // A later send must not overtake the lost one.
+            if call.is_some() && call == state.lost_by {
+                return lost();
+            }
+            state.is_volatile
+        };
+        let operation = Operation { action, connection: &self.id, messages, destination, is_volatile };
+        let Some(strike) = self.run.on_operation(call, &operation) else { return self.apply(acks, command) };
+        let Strike { call, timing, ends_connection, stop } = strike;
+        let receipt = match timing {
+            Timing::Before => None,
+            Timing::During => Some(self.apply(Vec::new(), command)),
+            Timing::After => Some(self.apply(acks, command)),
+        };
+        let (confirmer, answer) = Receipt::pending();
+        if ends_connection {
+            let mut state = self.state.lock();
+            state.phase = Phase::Failing;
+            state.unanswered.push(confirmer);
+            self.runtime.spawn(Arc::clone(self).lose(receipt, stop));
+        } else {
+            self.state.lock().lost_by = Some(call);
+            self.runtime.spawn(async move {
+                take_effect(receipt).await;
+                drop(confirmer);
+            });
+        }
+        answer
+    }
+
+    fn apply(&self, acks: Vec<Ack>, command: Command) -> Receipt {
+        for ack in acks {
+            // The commit reports a failure.
+            drop(self.broker.submit(Command::Acknowledge(ack)));
+        }
+        self.broker.submit(command)
+    }
+
+    /// Ends the connection, once the struck command has taken effect if it has a `receipt`.
+    async fn lose(self: Arc<Self>, receipt: Option<Receipt>, stop: Option<Arc<Notify>>) {
+        take_effect(receipt).await;
+        let deadline = Instant::now() + MAX_BYSTANDER_WAIT;
+        while self.run.has_bystanders() && Instant::now() < deadline {
+            sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+
+        let taken = {
+            let mut state = self.state.lock();
+            state.phase = Phase::Closing;
+            take(&mut state.taken)
+        };
+        let client = self.inbound.client.lock().take();
+        for (subscription, last) in self.inbound.last_deliveries(taken, &self.run.interrupt_calls()) {
+            let ack = Ack { subscription, first: 1, last, kind: redeliver_at_once(), transaction: None };
+            drop(self.broker.submit(Command::Acknowledge(ack)));
+        }
+        // Unlike a dropped connection, a closed one has freed its client id by the time the application reconnects.
+        take_effect(Some(self.broker.submit(Command::Close))).await;
+
+        if let Some(stop) = stop {
+            stop.notify_one();
+        }
+        if let Some(client) = client {
+            client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+        }
+        let unanswered = {
+            let mut state = self.state.lock();
+            state.phase = Phase::Lost;
+            take(&mut state.unanswered)
+        };
+        drop(unanswered);
+        self.run.complete_loss();
+    }
+}
+
+impl State {
+    fn leave_unanswered(&mut self) -> Receipt {
+        let (confirmer, receipt) = Receipt::pending();
+        self.unanswered.push(confirmer);
+        receipt
+    }
+}
+
+/// Waits until the broker has answered. The application never learns the result.
+async fn take_effect(receipt: Option<Receipt>) {
+    if let Some(receipt) = receipt {
+        _ = timeout(MAX_BROKER_WAIT, receipt).await;
+    }
+}
+
+fn lost() -> Receipt {
+    Receipt::ready(Err(ProviderError::ConnectionLost))
+}
+
+fn redeliver_at_once() -> AckKind {
+    let cause = Cause::failure("the connection was lost").with_kind(CauseKind::Overtaken);
+    AckKind::Redelivered { delay: Some(Duration::ZERO), cause }
+}
+
+/// Passes deliveries on to the client until the connection is lost, and remembers their messages.
+#[derive(Debug)]
+struct Inbound {
+    client: Mutex<Option<Arc<dyn DeliverySink>>>,
+    /// By subscription and delivery number.
+    deliveries: Mutex<BTreeMap<(SubscriptionId, u64), MessageId>>,
+}
+
+impl Inbound {
+    fn messages(&self, ack: &Ack) -> Vec<MessageId> {
+        let range = (ack.subscription, ack.first)..=(ack.subscription, ack.last.max(ack.first));
+        self.deliveries.lock().range(range).map(|(_, message)| message.clone()).collect()
+    }
+
+    /// Returns the latest delivery of each subscription that is in `taken` or is one of `messages`.
+    fn last_deliveries(
+        &self,
+        mut taken: HashMap<SubscriptionId, u64>,
+        messages: &[MessageId],
+    ) -> HashMap<SubscriptionId, u64> {
+        for ((subscription, number), message) in &*self.deliveries.lock() {
+            if messages.contains(message) {
+                let last = taken.entry(*subscription).or_default();
+                *last = (*last).max(*number);
+            }
+        }
+        taken.retain(|_, last| *last > 0);
+        taken
+    }
+}
+
+impl DeliverySink for Inbound {
+    fn deliver(&self, batch: Vec<Dispatch>) {
+        let entry =
+            |it: &Dispatch| Some(((it.subscription, it.number), it.message.headers().message_id.clone()?));
+        self.deliveries.lock().extend(batch.iter().filter_map(entry));
+        if let Some(client) = &*self.client.lock() {
+            client.deliver(batch);
+        }
+    }
+
+    fn notify(&self, event: Event) {
+        if let Some(client) = &*self.client.lock() {
+            client.notify(event);
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Makes the test broker follow the rules of the broker that the application uses in production.
+//!
+//! The rules are those of that broker's provider, which is opened but never connects.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::provider::{
+    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event, Profile,
+    Provider, ProviderConnection, ProviderError, Receipt,
+};
+use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
+
+use super::run::Run;
+
+/// Holds a duplicate id while the message is in the test broker, if that must not act on it.
+const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
+
+#[derive(Clone, Debug)]
+pub(super) struct Rules {
+    provider: Arc<dyn Provider>,
+    profile: Profile,
+}
+
+impl Rules {
+    /// Returns `None` if the factory leads to Corriere's own broker.
+    pub(super) fn of(factory: &ConnectionFactory) -> Result<Option<Self>, ProviderError> {
+        let provider = match factory.broker_urls() {
+            // The brokers of a `failover:` URL are alike.
+            [first, ..] if first != factory.url() => factory.for_broker(first).provider()?,
+            _ => factory.provider()?,
+        };
+        Ok(provider.profile().map(|profile| Self { provider, profile }))
+    }
+
+    pub(super) fn broker(&self) -> &'static str {
+        self.profile.name
+    }
+
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        self.provider.check_send(message)?;
+        if message.replace_key()?.is_some() && !self.profile.capabilities.has(Capability::ReplaceKeys) {
+            return Err(ProviderError::Unsupported(Capability::ReplaceKeys));
+        }
+        match self.profile.default_max_bytes {
+            Some(limit) if message.size() > limit => Err(ProviderError::Remote {
+                exception: self.broker().to_owned(),
+                reason: format!(
+                    "the message has {} bytes, but the server's default limit is {limit}",
+                    message.size()
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A provider that connects to the test broker, and answers everything else as the production provider does.
+#[derive(Clone, Debug)]
+pub(super) struct RuledProvider {
+    pub(super) rules: Rules,
+    pub(super) broker: Arc<dyn Provider>,
+    pub(super) run: Arc<Run>,
+}
+
+impl RuledProvider {
+    /// Keeps a refusal for the report, because a handler's error is otherwise seen only as a missing message.
+    fn note<T>(
+        &self,
+        what: &str,
+        to: Option<&Destination>,
+        result: Result<T, ProviderError>,
+    ) -> Result<T, ProviderError> {
+        if let Err(error) = &result {
+            let name = to.map_or("", Destination::name);
+            self.run.on_refusal(format!("{} refuses {what} `{name}`: {error}", self.rules.broker()));
+        }
+        result
+    }
+
+    fn check(&self, command: &Command) -> Result<(), ProviderError> {
+        match command {
+            Command::Send(send) => self.check_send(&send.message),
+            Command::OpenSubscription(subscribe) => {
+                let result = self.check_destination(&subscribe.destination, subscribe.selector.as_ref());
+                self.note("a consumer of", Some(&subscribe.destination), result)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[async_trait]
+impl Provider for RuledProvider {
+    fn clock(&self) -> Clock {
+        self.broker.clock()
+    }
+
+    fn check_destination(
+        &self,
+        destination: &Destination,
+        selector: Option<&Selector>,
+    ) -> Result<(), ProviderError> {
+        self.rules.provider.check_destination(destination, selector)
+    }
+
+    fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        self.rules.provider.check_cursor(destination, cursor)
+    }
+
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
+    }
+
+    fn restricts_property_names(&self) -> bool {
+        self.rules.provider.restricts_property_names()
+    }
+
+    fn has_atomic_transactions(&self) -> bool {
+        self.rules.provider.has_atomic_transactions()
+    }
+
+    fn keeps_redelivery_delays(&self) -> bool {
+        self.rules.provider.keeps_redelivery_delays()
+    }
+
+    fn can_pipeline_outputs(&self) -> bool {
+        self.rules.provider.can_pipeline_outputs()
+    }
+
+    fn check_redelivery(&self, policy: &RedeliveryPolicy) -> Result<(), String> {
+        self.rules.provider.check_redelivery(policy)
+    }
+
+    fn fixed_prefetch(&self) -> Option<u32> {
+        self.rules.provider.fixed_prefetch()
+    }
+
+    fn profile(&self) -> Option<Profile> {
+        Some(self.rules.profile)
+    }
+
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let broker = self.broker.connect(options, Arc::new(RuledSink(sink))).await?;
+        Ok(Arc::new(RuledConnection { provider: self.clone(), broker }))
+    }
+}
+
+#[derive(Debug)]
+struct RuledConnection {
+    provider: RuledProvider,
+    broker: Arc<dyn ProviderConnection>,
+}
+
+impl ProviderConnection for RuledConnection {
+    fn capabilities(&self) -> Capabilities {
+        self.provider.rules.profile.capabilities
+    }
+
+    fn submit(&self, mut command: Command) -> Receipt {
+        if let Err(error) = self.provider.check(&command) {
+            return Receipt::ready(Err(error));
+        }
+        if let Command::Send(send) = &mut command
+            && !self.provider.rules.profile.detects_duplicates
+        {
+            rename_property(&mut send.message, DUPLICATE_ID, HIDDEN_DUPLICATE_ID);
+        }
+        self.broker.submit(command)
+    }
+}
+
+#[derive(Debug)]
+struct RuledSink(Arc<dyn DeliverySink>);
+
+impl DeliverySink for RuledSink {
+    fn deliver(&self, mut batch: Vec<Dispatch>) {
+        for dispatch in &mut batch {
+            rename_property(&mut dispatch.message, HIDDEN_DUPLICATE_ID, DUPLICATE_ID);
+        }
+        self.0.deliver(batch);
+    }
+
+    fn notify(&self, event: Event) {
+        self.0.notify(event);
+    }
+}
+
+fn rename_property(message: &mut Arc<Message>, old: &str, new: &str) {
+    if let Some(value) = message.properties().get(old).cloned() {
+        let properties = Arc::make_mut(message).properties_mut_unchecked();
+        properties.remove(old);
+        properties.set_unchecked(new, value);
+    }
+}

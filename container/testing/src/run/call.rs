@@ -1,0 +1,78 @@
+//! The record of one handler call.
+
+use std::sync::Arc;
+
+use corriere_core::{ConnectionId, MessageId, Session};
+use tokio::sync::Notify;
+use tokio::task;
+
+/// The position of a call in its run.
+pub(crate) type CallId = usize;
+
+/// One call of a handler, until its messages have an outcome. An outbox's send and a call by the test have a record too.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) owner: &'static str,
+    /// The task of the listener's worker, which also sends the reply and settles the messages.
+    pub(super) worker: Option<task::Id>,
+    /// The connection that delivered the messages.
+    pub(super) connection: Option<ConnectionId>,
+    /// The worker's session while the handler runs. It identifies a handler that runs on another thread.
+    pub(super) session: Option<Session>,
+    pub(super) messages: Vec<MessageId>,
+    /// The messages that the broker still waits for.
+    pub(super) unsettled: Vec<MessageId>,
+    pub(super) has_atomic_commits: bool,
+    /// What has happened, in the words of the report. Empty if the handler was never called.
+    pub(super) events: Vec<String>,
+    pub(super) has_failed: bool,
+    /// Whether the fault has affected the call.
+    pub(super) is_interrupted: bool,
+    pub(super) is_acknowledged: bool,
+    /// Whether the worker has finished with the call.
+    pub(super) is_over: bool,
+    /// Ends the handler as a crash would.
+    pub(super) stop: Arc<Notify>,
+}
+
+impl Call {
+    pub(super) fn new(owner: &'static str) -> Self {
+        Self {
+            owner,
+            worker: None,
+            connection: None,
+            session: None,
+            messages: Vec::new(),
+            unsettled: Vec::new(),
+            has_atomic_commits: true,
+            events: Vec::new(),
+            has_failed: false,
+            is_interrupted: false,
+            is_acknowledged: false,
+            is_over: false,
+            stop: Arc::default(),
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.session.is_some()
+    }
+
+    /// Returns whether the handler has been called, and the worker has yet to finish with it.
+    pub(super) fn is_under_way(&self) -> bool {
+        self.worker.is_some() && !self.is_over && !self.events.is_empty()
+    }
+
+    pub(super) fn is_on_this_task(&self) -> bool {
+        self.worker.is_some() && self.worker == task::try_id()
+    }
+
+    /// Returns the events as one line. A series of equal ones appears once.
+    pub(super) fn describe(&self) -> String {
+        let describe = |series: &[String]| match series.len() {
+            1 => series[0].clone(),
+            count => format!("{} ({count} times)", series[0]),
+        };
+        Vec::from_iter(self.events.chunk_by(|one, next| one == next).map(describe)).join(", ")
+    }
+}

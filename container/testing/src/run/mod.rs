@@ -1,0 +1,314 @@
+//! One run of a test: what its application has done, and the fault that it gets.
+//!
+//! The probe reports the handlers' calls, and the interceptor their commands. This module assigns each command to a call,
+//! counts the steps, and says which of them the fault strikes. It submits nothing itself.
+
+mod call;
+mod state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_container::harness;
+use corriere_container::listener::Invocation;
+use corriere_container::listener_container::{DeliveryReport, ListenerRegistry};
+use corriere_core::{Clock, ConnectionId, Destination, MessageId, Session};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+
+use self::call::Call;
+pub(super) use self::call::CallId;
+use self::state::State;
+pub(super) use self::state::{Fault, Line, Operation, Record, Strike};
+use super::case::{Action, CALLER, Case, OUTBOX, Timing};
+
+/// The default timeout of the harness's waits. The test fails if it expires.
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the harness waits for the messages that a fault has interrupted. They may never come, for example if the
+/// test has paused their listener.
+const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3);
+pub(super) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+#[derive(Debug)]
+pub(super) struct Run {
+    /// Whether the test has `faults`. Otherwise only the notes are kept.
+    pub(super) is_recording: bool,
+    /// The timeout of the harness's waits.
+    pub(super) patience: Duration,
+    /// Never submit a command, or drop the last handle of a session, under this lock.
+    state: Mutex<State>,
+    /// Whether the application has learned of the lost connection.
+    is_loss_complete: watch::Sender<bool>,
+    application: Mutex<Option<(ListenerRegistry, Clock)>>,
+}
+
+/// A call that [`Run::begin_call`] has recorded.
+pub(super) struct Begun {
+    pub(super) id: CallId,
+    /// Whether the call's connection is lost or about to be, so that the handler must not run.
+    pub(super) is_too_late: bool,
+    pub(super) stop: Arc<Notify>,
+}
+
+/// How a delivery counts in a listener's statistics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    AsReported,
+    /// The broker has the acknowledgement, although the fault kept the listener from learning that.
+    Acknowledged,
+    /// The fault has caused the failure.
+    Excused,
+}
+
+/// The test and its application.
+impl Run {
+    /// Creates the only run of a test without `faults`.
+    pub(super) fn plain() -> Arc<Self> {
+        Self::new(false, None, WAIT_TIMEOUT)
+    }
+
+    pub(super) fn recording(case: Option<Case>, patience: Duration) -> Arc<Self> {
+        Self::new(true, case, patience)
+    }
+
+    fn new(is_recording: bool, case: Option<Case>, patience: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            is_recording,
+            patience,
+            state: Mutex::new(State::new(case)),
+            is_loss_complete: watch::Sender::new(false),
+            application: Mutex::default(),
+        })
+    }
+
+    /// Gives up on the calls of an earlier application, which a crash may have aborted.
+    pub(super) fn on_starting(&self) {
+        for call in &mut self.state.lock().calls {
+            call.is_over |= call.worker.is_some();
+        }
+    }
+
+    pub(super) fn on_started(&self, listeners: ListenerRegistry, clock: Clock) {
+        *self.application.lock() = Some((listeners, clock));
+    }
+
+    /// Records that the test broker has the rules of `broker`.
+    pub(super) fn on_rules(&self, broker: &'static str) {
+        let brokers = &mut self.state.lock().record.brokers;
+        if !brokers.contains(&broker) {
+            brokers.push(broker);
+        }
+    }
+
+    /// Records that those rules have refused a command.
+    pub(super) fn on_refusal(&self, text: String) {
+        state::add_note(&mut self.state.lock().record.refusals, text);
+    }
+
+    pub(super) fn has_refusals(&self) -> bool {
+        !self.state.lock().record.refusals.is_empty()
+    }
+
+    /// Returns whether the fault has happened.
+    pub(super) fn has_struck(&self) -> bool {
+        self.state.lock().record.fault.is_some()
+    }
+
+    /// Returns whether the fault has happened, and the application has yet to catch up.
+    pub(super) fn is_recovering(&self) -> bool {
+        let state = self.state.lock();
+        let is_losing = state.loss.is_some() && !*self.is_loss_complete.borrow();
+        state.struck_at.is_some_and(|time| time.elapsed() < MAX_RECOVERY_TIME)
+            && (is_losing || !state.awaited.is_empty())
+    }
+
+    /// Waits until the handlers that have returned are settled, and the application has recovered from any fault in that.
+    pub(super) async fn recovered(&self) {
+        let deadline = Instant::now() + MAX_RECOVERY_TIME;
+        let is_settling =
+            || self.state.lock().calls.iter().any(|call| call.is_under_way() && !call.is_running());
+        while (is_settling() && Instant::now() < deadline) || self.is_recovering() {
+            sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns what the run has shown so far.
+    pub(super) fn record(&self) -> Record {
+        self.state.lock().to_record()
+    }
+}
+
+/// The calls of handlers, and of the test.
+impl Run {
+    pub(super) fn begin_call(&self, invocation: &Invocation) -> Begun {
+        let connection = invocation.session().connection();
+        let provider = connection.factory().provider();
+        let ids = invocation.deliveries().iter().filter_map(|delivery| delivery.headers().message_id.clone());
+        let messages = Vec::from_iter(ids);
+        let call = Call {
+            worker: tokio::task::try_id(),
+            connection: Some(connection.id().clone()),
+            session: Some(invocation.session().clone()),
+            unsettled: messages.clone(),
+            messages,
+            has_atomic_commits: provider.is_ok_and(|provider| provider.has_atomic_transactions()),
+            ..Call::new(invocation.listener())
+        };
+        let stop = Arc::clone(&call.stop);
+        let (id, is_too_late) = self.state.lock().begin(call, invocation.deliveries());
+        Begun { id, is_too_late, stop }
+    }
+
+    /// Records that the handler is no longer running.
+    pub(super) fn end_handler(&self, call: CallId) {
+        let session = self.state.lock().calls[call].session.take();
+        drop(session);
+    }
+
+    /// Records the handler's error. Returns whether the fault may have caused it.
+    pub(super) fn fail_call(&self, call: CallId, event: String) -> bool {
+        let call = &mut self.state.lock().calls[call];
+        call.has_failed = true;
+        call.events.push(event);
+        call.is_interrupted
+    }
+
+    pub(super) fn add_event(&self, call: CallId, event: impl Into<String>) {
+        self.state.lock().calls[call].events.push(event.into());
+    }
+
+    /// Counts the commit of the call's database transaction as a step. Returns when it fails, if it does.
+    pub(super) fn on_transaction(&self, call: CallId) -> Option<Timing> {
+        let mut state = self.state.lock();
+        let count = state.calls[call].messages.len();
+        state.take_step(call, Action::Transaction, count, &[Timing::Before, Timing::After])
+    }
+
+    /// Makes the sends outside listeners steps, until [`Self::end_caller`].
+    pub(super) fn begin_caller(&self) -> CallId {
+        self.state.lock().add(Call::new(CALLER))
+    }
+
+    pub(super) fn end_caller(&self, call: CallId, event: String) {
+        let call = &mut self.state.lock().calls[call];
+        call.is_over = true;
+        call.events.push(event);
+    }
+
+    pub(super) fn has_struck_caller(&self) -> bool {
+        self.state.lock().record.fault.as_ref().is_some_and(|fault| fault.case.step.owner == CALLER)
+    }
+
+    /// Records the outcome of a delivery, on the task of its worker.
+    pub(super) fn on_report(&self, report: &DeliveryReport) -> Verdict {
+        let verdict = self.state.lock().on_report(report);
+        if verdict == Verdict::Excused {
+            self.skip_pause(report.listener);
+        }
+        verdict
+    }
+
+    /// Ends the pause of a rate limit or a circuit breaker, which has counted a call that the fault has wasted.
+    pub(super) fn skip_pause(&self, listener: &str) {
+        let Some((listeners, clock)) = self.application.lock().clone() else { return };
+        if let Ok(container) = listeners.get(listener)
+            && let Some(end) = harness::paused_until(&container)
+        {
+            clock.advance(end.since(clock.steady()));
+        }
+    }
+}
+
+/// The commands of the application's connections.
+impl Run {
+    /// Returns the call on whose behalf the current task submits a command. `messages` are those that the command settles.
+    pub(super) fn find_call(&self, connection: &ConnectionId, messages: &[MessageId]) -> Option<CallId> {
+        let session = Session::current();
+        let state = self.state.lock();
+        match messages.last() {
+            Some(message) => state.holder(connection, message),
+            None => state.current(session.as_ref()),
+        }
+    }
+
+    /// Returns the test's own call, if one is in progress.
+    pub(super) fn find_caller(&self) -> Option<CallId> {
+        self.state.lock().calls.iter().rposition(|call| call.owner == CALLER && !call.is_over)
+    }
+
+    pub(super) fn on_subscribed(&self, source: &Destination) {
+        let sources = &mut self.state.lock().sources;
+        if !sources.contains(source) {
+            sources.push(source.clone());
+        }
+    }
+
+    /// Records a send, an acknowledgement or a commit. Returns the fault, if it strikes now.
+    pub(super) fn on_operation(&self, call: Option<CallId>, operation: &Operation<'_>) -> Option<Strike> {
+        self.state.lock().on_operation(call, operation)
+    }
+
+    /// Records the send of an outbox row. Returns the id of a second copy if the fault strikes now, because the relay
+    /// would then send the row again.
+    pub(super) fn on_publish(&self, destination: &Destination) -> Option<MessageId> {
+        let mut state = self.state.lock();
+        let events = vec![sent_to(destination)];
+        let call = state.add(Call { events, is_over: true, ..Call::new(OUTBOX) });
+        // The test stands for the receivers of other destinations, and any receiver of an outbox must skip its duplicates.
+        if !state.is_consumed(destination) {
+            return None;
+        }
+        state.take_step(call, Action::Publish, 1, &[Timing::After])?;
+        state.calls[call].events.push("got no answer, sent it again".to_owned());
+        let copy = MessageId { producer: format!("{}:1:1", ConnectionId::unique()).into(), sequence: 1 };
+        Some(state.copy.insert(copy).clone())
+    }
+
+    /// Records that `messages` go back to the broker or to a dead-letter queue. Returns whether the fault is the reason.
+    pub(super) fn on_release(&self, connection: &ConnectionId, messages: &[MessageId], event: &str) -> bool {
+        self.state.lock().on_release(connection, messages, event)
+    }
+}
+
+/// The loss of a listener's connection.
+impl Run {
+    /// Returns whether `call` belongs to the worker whose step the fault has struck.
+    pub(super) fn is_cut_off(&self, call: CallId) -> bool {
+        let state = self.state.lock();
+        state.loss.is_some_and(|struck| state.calls[struck].worker == state.calls[call].worker)
+    }
+
+    /// Returns whether other workers of the connection have yet to finish with a message.
+    pub(super) fn has_bystanders(&self) -> bool {
+        let state = self.state.lock();
+        let Some(struck) = state.loss.map(|call| &state.calls[call]) else { return false };
+        let is_bystander = |call: &Call| call.connection == struck.connection && call.worker != struck.worker;
+        state.calls.iter().any(|call| is_bystander(call) && call.is_under_way())
+    }
+
+    /// Interrupts each call of the connection that has unsettled messages, and returns those.
+    pub(super) fn interrupt_calls(&self) -> Vec<MessageId> {
+        self.state.lock().interrupt_calls()
+    }
+
+    /// Lets the calls continue that have waited for the loss.
+    pub(super) fn complete_loss(&self) {
+        self.is_loss_complete.send_replace(true);
+    }
+
+    pub(super) async fn loss_completed(&self) {
+        // `self` keeps the sender alive.
+        _ = self.is_loss_complete.subscribe().wait_for(|is_complete| *is_complete).await;
+    }
+}
+
+/// Returns the event of a send.
+pub(super) fn sent_to(destination: &Destination) -> String {
+    format!("sent to {}", display_name(destination))
+}
+
+/// The generated name of a temporary destination would tell the reader nothing.
+fn display_name(destination: &Destination) -> &str {
+    if destination.is_temporary() { "the reply queue" } else { destination.name() }
+}

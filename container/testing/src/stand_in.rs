@@ -1,0 +1,147 @@
+//! Leads each of the application's connection factories to the test broker, under the rules of the one that it replaces.
+
+use std::sync::Arc;
+
+use corriere_broker::Broker;
+use corriere_container::extension::vm_name;
+use corriere_container::harness::StandIn;
+use corriere_core::provider::Provider;
+use corriere_core::{ConnectionFactory, Error};
+use parking_lot::Mutex;
+
+use super::registry;
+use super::rules::{RuledProvider, Rules};
+use super::run::Run;
+
+/// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its provider.
+const PROVIDERS: [(&str, &str); 5] = [
+    ("kafka", "kafka://localhost:9092"),
+    ("nats", "nats://localhost:4222"),
+    ("rabbitmq", "rabbitmq://localhost:5672"),
+    ("postgres", "postgres://localhost/test"),
+    ("activemq", "tcp://localhost:61616"),
+];
+const CORRIERE: &str = "corriere";
+
+/// Where the rules of the test broker come from.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Production {
+    /// The URL of each connection factory.
+    #[default]
+    Configured,
+    Corriere,
+    Named(Rules),
+}
+
+impl Production {
+    /// Fails if `name` is unknown, or if its provider is not linked.
+    pub(super) fn named(name: &str) -> Result<Self, String> {
+        if name.eq_ignore_ascii_case(CORRIERE) {
+            return Ok(Self::Corriere);
+        }
+        let Some((_, url)) = PROVIDERS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)) else {
+            let known = PROVIDERS.map(|(known, _)| known).join("`, `");
+            return Err(format!("unknown provider `{name}`; expected `{known}` or `{CORRIERE}`"));
+        };
+        let factory = ConnectionFactory::from_url(url).map_err(|error| error.to_string())?;
+        let rules = Rules::of(&factory).map_err(|error| format!("cannot test for `{name}`: {error}"))?;
+        Ok(rules.map_or(Self::Corriere, Self::Named))
+    }
+}
+
+/// The providers that one application connects through.
+#[derive(Debug)]
+pub(super) struct StandIns {
+    broker_name: String,
+    /// The URL that stands for an embedded broker.
+    url: String,
+    /// The way to the test broker, with its faults.
+    faults: Arc<dyn Provider>,
+    production: Production,
+    /// The queues in the application's database, which it would use instead of an embedded broker.
+    default_queues: Option<ConnectionFactory>,
+    run: Arc<Run>,
+    /// The rules of each factory that has been replaced.
+    replaced: Mutex<Vec<Option<Rules>>>,
+    /// Keeps the registered providers alive.
+    providers: Mutex<Vec<Arc<dyn Provider>>>,
+}
+
+impl StandIns {
+    pub(super) fn new(
+        broker_name: &str,
+        faults: Arc<dyn Provider>,
+        production: Production,
+        default_queues: Option<ConnectionFactory>,
+        run: Arc<Run>,
+    ) -> Self {
+        Self {
+            broker_name: broker_name.to_owned(),
+            url: registry::register(broker_name, &faults),
+            faults,
+            production,
+            default_queues,
+            run,
+            replaced: Mutex::default(),
+            providers: Mutex::default(),
+        }
+    }
+
+    pub(super) fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the URL for the test's own sends and receives, which have no faults. The test plays other services on the
+    /// same broker, so it has the same rules, unless the application uses several kinds of broker.
+    pub(super) fn url_for_test(&self, broker: &Broker) -> String {
+        let replaced = self.replaced.lock().clone();
+        let name = |rules: &Option<Rules>| rules.as_ref().map(Rules::broker);
+        match replaced.first() {
+            Some(first @ Some(rules)) if replaced.iter().all(|other| name(other) == name(first)) => {
+                self.register(self.with_rules(rules.clone(), Arc::new(broker.clone())))
+            }
+            _ => format!("vm://{}", self.broker_name),
+        }
+    }
+
+    fn with_rules(&self, rules: Rules, broker: Arc<dyn Provider>) -> Arc<dyn Provider> {
+        self.run.on_rules(rules.broker());
+        Arc::new(RuledProvider { rules, broker, run: Arc::clone(&self.run) })
+    }
+
+    /// Returns a URL that the application takes for a remote broker.
+    fn register(&self, provider: Arc<dyn Provider>) -> String {
+        let mut providers = self.providers.lock();
+        let url = registry::register(&format!("{}/{}", self.broker_name, providers.len()), &provider);
+        providers.push(provider);
+        url
+    }
+}
+
+impl StandIn for StandIns {
+    fn replace(&self, configured: &ConnectionFactory) -> Result<ConnectionFactory, Error> {
+        let real = match &self.default_queues {
+            Some(queues) if configured.url() == self.url => queues,
+            _ => configured,
+        };
+        let is_embedded =
+            real.broker_urls().iter().all(|url| vm_name(url).is_some() || url.starts_with("peer:"));
+        let own_rules = if is_embedded { Ok(None) } else { Rules::of(real) };
+        let rules = match (&self.production, own_rules) {
+            (Production::Configured, own) => own?,
+            (Production::Corriere, _) => None,
+            // The configured URL may have options, such as a size limit.
+            (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => Some(own),
+            (Production::Named(named), _) => Some(named.clone()),
+        };
+        self.replaced.lock().push(rules.clone());
+        let url = match rules {
+            Some(rules) => self.register(self.with_rules(rules, Arc::clone(&self.faults))),
+            None if is_embedded => self.url.clone(),
+            None => self.register(Arc::clone(&self.faults)),
+        };
+        let factory = configured.for_broker(&url);
+        // A worker that settles each message before the next takes the same steps in every run.
+        Ok(if self.run.is_recording { factory.waiting_for_acks() } else { factory })
+    }
+}
