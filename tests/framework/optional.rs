@@ -11,4 +11,5 @@ mod outbox;
 mod protobuf;
 mod responders;
 mod sagas;
+mod schema_registry;
 mod send_middleware;

@@ -27,6 +27,9 @@ mod converters {}
 #[doc = include_str!("../../docs/guide/protobuf.md")]
 mod protobuf {}
 
+#[doc = include_str!("../../docs/guide/schema-registry.md")]
+mod schema_registry {}
+
 #[doc = include_str!("../../docs/guide/evolving-payloads.md")]
 mod evolving_payloads {}
 

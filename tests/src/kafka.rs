@@ -164,13 +164,18 @@ impl Node {
         let (parent, class_path) = (parent.canonicalize().unwrap(), class_path());
         let directory = tempfile::Builder::new().prefix("kafka").tempdir_in(parent).unwrap().keep();
         fs::write(directory.join("server.properties"), config).unwrap();
+        // Kafka fetches signing keys only from a URL that the command line allows.
+        let keys_url =
+            config.lines().find_map(|line| line.trim().strip_prefix("sasl.oauthbearer.jwks.endpoint.url="));
+        let allowed_urls =
+            format!("-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={}", keys_url.unwrap_or_default());
         let supervisor = Command::new("sh")
             .args(["-c", SUPERVISOR])
             .arg(&directory)
             .args(["--cluster-id", CLUSTER_ID])
             .args(users.iter().flat_map(|user| ["--add-scram", *user]))
             .env("CLASSPATH", class_path)
-            .env("JVM_FLAGS", JVM_FLAGS)
+            .env("JVM_FLAGS", format!("{JVM_FLAGS} {allowed_urls}"))
             .current_dir(&directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

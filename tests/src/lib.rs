@@ -12,6 +12,7 @@ pub mod databases;
 pub mod fault_proxy;
 #[cfg(feature = "extended")]
 pub mod http_client;
+pub mod http_stub;
 pub mod interceptor;
 pub mod isolated_runtime;
 pub mod java;

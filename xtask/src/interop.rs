@@ -42,6 +42,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
     ("rabbitmq-server", "test -e /usr/lib/rabbitmq/bin/rabbitmq-server"),
+    ("python3-venv", "python3 -c 'import ensurepip'"),
     ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("mosquitto", "test -x /usr/sbin/mosquitto"),
@@ -103,6 +104,12 @@ const ARTEMIS_POM: &str = "tests/providers/artemis/pom.xml";
 const BENCH_POM: &str = "benches/peers/activemq/pom.xml";
 const COPY_JARS_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies";
 
+/// The file that pins Confluent's Python client.
+const CONFLUENT_REQUIREMENTS: &str = "tests/framework/schema_registry/requirements.txt";
+/// A release that Maven Central has as a program.
+const APICURIO_VERSION: &str = "2.3.1.Final";
+const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy";
+
 const ARTEMIS_TEST: &str = "artemis_conforms";
 /// The fault tests on three nodes of NATS and Kafka, which only `soak` has time for.
 pub(crate) const OTHER_CLUSTERS_TESTS: &str = "other_brokers::faults_";
@@ -145,6 +152,7 @@ pub(crate) fn install_peers(workspace: &Workspace) -> Result<()> {
         let downloads = scope.spawn(move || install_from_maven_central(&maven_shell, target));
         install_nats(workspace)?;
         install_node_packages(shell)?;
+        install_confluent_client(workspace)?;
         downloads.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
     })
 }
@@ -302,6 +310,37 @@ pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
     cmd!(shell, "sh benches/peers/install-nats.sh {program}")
         .run()
         .context("cannot install NATS; set CORRIERE_NATS to a `nats-server` of version 2.12 or later")
+}
+
+/// Installs Confluent's serializers into a virtual environment, unless an earlier run has installed the same version.
+fn install_confluent_client(workspace: &Workspace) -> Result<()> {
+    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("confluent"));
+    let (wanted, marker) = (shell.read_file(CONFLUENT_REQUIREMENTS)?, directory.join("requirements.txt"));
+    if shell.read_file(&marker).is_ok_and(|installed| installed == wanted) {
+        return Ok(());
+    }
+    cmd!(shell, "python3 -m venv {directory}").run()?;
+    let python = directory.join("bin/python");
+    cmd!(shell, "{python} -m pip install --quiet --requirement {CONFLUENT_REQUIREMENTS}")
+        .run()
+        .with_context(|| format!("cannot install the packages listed in {CONFLUENT_REQUIREMENTS}"))?;
+    Ok(shell.write_file(marker, wanted)?)
+}
+
+/// Unpacks Apicurio Registry into the target directory, unless it is there.
+pub(crate) fn install_apicurio(workspace: &Workspace) -> Result<()> {
+    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join("apicurio"));
+    let name = format!("apicurio-registry-app-{APICURIO_VERSION}");
+    if directory.join(format!("{name}-runner.jar")).exists() {
+        return Ok(());
+    }
+    cmd!(shell, "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}")
+        .arg(format!("-Dartifact=io.apicurio:apicurio-registry-app:{APICURIO_VERSION}:tar.gz:all"))
+        .run()
+        .context("cannot download Apicurio Registry")?;
+    let archive = directory.join(format!("{name}-all.tar.gz"));
+    cmd!(shell, "tar --extract --file {archive} --directory {directory}").run()?;
+    Ok(shell.remove_path(archive)?)
 }
 
 fn install_node_packages(shell: &Shell) -> Result<()> {

@@ -68,6 +68,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Compiles the framework a second time.
     "macro_diagnostics_match_snapshots",
+    // A real schema registry.
+    "schemas_are_shared_with_confluent_through_a_real_registry",
     // Operations.
     "java_client_logs_in_with_a_certificate_a_token_and_a_directory_password",
     "prometheus_scrapes_the_depth_of_a_stalled_queue",
@@ -80,6 +82,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     eprintln!("\n==> the slow tests");
     interop::install_peers(workspace)?;
+    interop::install_apicurio(workspace)?;
     interop::install_slow_peers(workspace)?;
     workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
     run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;

@@ -3,7 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
 mod connections;
+mod identity_provider;
 mod neighbours;
+mod oauth;
 mod partitions;
 mod sends;
 mod streams;

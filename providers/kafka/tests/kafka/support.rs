@@ -29,6 +29,8 @@ pub(crate) struct Server {
     pub(crate) certificates: Certificates,
     /// The port that requires TLS, a client certificate and a login as `shop`.
     pub(crate) secure_port: u16,
+    /// The port that requires TLS and a token of the identity provider.
+    pub(crate) oauth_port: u16,
     /// The port whose clients are told to connect to `proxy_port`.
     pub(crate) proxied_port: u16,
     pub(crate) proxy_port: u16,
@@ -38,16 +40,20 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
     let certificates = Certificates::generate();
     let (ca, valid) = (certificates.path("ca"), certificates.path("valid"));
     let (secure_port, proxied_port, proxy_port) = (free_port(), free_port(), free_port());
-    let listeners =
-        format!("PLAINTEXT://{{address}},CONTROLLER://{{controller}},SECURE://127.0.0.1:{secure_port}");
+    let (oauth_port, oauth_config) = (free_port(), crate::identity_provider::listener_config());
+    let listeners = format!(
+        "PLAINTEXT://{{address}},CONTROLLER://{{controller}},SECURE://127.0.0.1:{secure_port},\
+         OAUTH://127.0.0.1:{oauth_port}"
+    );
     let (secure, package) = ("listener.name.secure", "org.apache.kafka.common.security");
     let config = format!(
         r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
         advertised.listeners={listeners},PROXIED://127.0.0.1:{proxy_port}
-        listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL,PROXIED:PLAINTEXT
+        listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL,OAUTH:SASL_SSL,PROXIED:PLAINTEXT
         transaction.state.log.min.isr=1
         transaction.state.log.num.partitions=1
         transaction.state.log.replication.factor=1
+        {oauth_config}
         ssl.keystore.type=PEM
         ssl.keystore.location={valid}
         ssl.truststore.type=PEM
@@ -60,7 +66,7 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
     );
     let users = ["SCRAM-SHA-256=[name=shop,password=secret]", "SCRAM-SHA-512=[name=shop,password=secret]"];
     let kafka = Kafka::start_with_users(1, &std::env::temp_dir(), &config, &users);
-    Server { kafka, certificates, secure_port, proxied_port, proxy_port }
+    Server { kafka, certificates, secure_port, oauth_port, proxied_port, proxy_port }
 });
 
 /// Returns the node's URL. `options` is empty or starts with `&`.
