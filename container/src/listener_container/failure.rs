@@ -59,7 +59,7 @@ pub(super) async fn resolve(
     match custody {
         Ok(custody) => failure.custody = custody,
         Err(panic) => {
-            tracing::error!(listener, panic, "storing a failed message panicked; the broker keeps it")
+            tracing::error!(listener, panic, "storing a failed message panicked; the broker keeps it");
         }
     }
     (failure, refusal)
