@@ -17,7 +17,7 @@ pub mod __private {
     #[cfg(feature = "sql")]
     pub use corriere_sql::__private::*;
     #[cfg(feature = "testing")]
-    pub use corriere_testing::run_test;
+    pub use corriere_testing::{run_test, run_test_with_faults};
 }
 
 /// Links the crates that only register themselves: providers their URL schemes, protocols their listen addresses, a converter its type, and the

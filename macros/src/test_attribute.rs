@@ -2,20 +2,27 @@
 
 use proc_macro2::TokenStream;
 use quote::quote;
-use syn::{Error, FnArg, ItemFn};
+use syn::ext::IdentExt;
+use syn::{Error, FnArg, Ident, ItemFn};
 
 /// Generates a test that calls the function with a new `TestApp`. Invalid input expands to a compile error.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
-    match parse(arguments, item) {
-        Ok(function) => {
-            let ItemFn { attrs, vis, sig, block, .. } = &function;
-            let (name, output) = (&sig.ident, &sig.output);
+    match has_faults(arguments).and_then(|has_faults| Ok((has_faults, parse(item)?))) {
+        Ok((has_faults, ItemFn { attrs, vis, sig, block, .. })) => {
+            let name = &sig.ident;
+            let (output, run) = if has_faults {
+                // The kit reads the result of each run itself.
+                let text = name.unraw().to_string();
+                (None, quote! { ::corriere::__private::run_test_with_faults(#text, #name); })
+            } else {
+                (Some(&sig.output), quote! { ::corriere::__private::run_test(#name) })
+            };
             quote! {
                 #(#attrs)*
                 #[::core::prelude::v1::test]
                 #vis fn #name() #output {
                     #sig #block
-                    ::corriere::__private::run_test(#name)
+                    #run
                 }
             }
         }
@@ -34,10 +41,17 @@ pub(crate) fn expand_without_kit() -> TokenStream {
     quote! { #[cfg(test)] ::core::compile_error!(#message); }
 }
 
-fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
-    if !arguments.is_empty() {
-        return Err(Error::new_spanned(arguments, "`#[corriere::test]` takes no arguments"));
+fn has_faults(arguments: TokenStream) -> Result<bool, Error> {
+    if arguments.is_empty() {
+        return Ok(false);
     }
+    match syn::parse2::<Ident>(arguments.clone()) {
+        Ok(argument) if argument == "faults" => Ok(true),
+        _ => Err(Error::new_spanned(arguments, "`#[corriere::test]` takes only the argument `faults`")),
+    }
+}
+
+fn parse(item: &TokenStream) -> Result<ItemFn, Error> {
     let function: ItemFn = syn::parse2(item.clone()).map_err(|_| {
         Error::new_spanned(item, "`#[corriere::test]` can only be applied to `async fn name(app: TestApp)`")
     })?;

@@ -1,63 +1,33 @@
-//! A provider that connects an application to the test broker and injects faults.
+//! A provider that connects an application to the test broker and injects the faults that the test asks for.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
-    ProviderError, ProviderScheme, Receipt, provider_for,
+    ProviderError, Receipt,
 };
-use corriere_core::{Clock, Destination};
+use corriere_core::{Clock, Destination, Message};
 use parking_lot::Mutex;
 
+use super::interceptor::Interceptor;
+use super::run::Run;
 use super::transport::Endpoint;
-use corriere_container::harness::TEST_SCHEME;
-
-/// The providers of the running test applications, by address.
-static PROVIDERS: Mutex<BTreeMap<String, Weak<FaultProvider>>> = Mutex::new(BTreeMap::new());
-
-inventory::submit! {
-    ProviderScheme { scheme: TEST_SCHEME, open }
-}
-
-fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    match PROVIDERS.lock().get(address.trim_start_matches('/')).and_then(Weak::upgrade) {
-        Some(provider) => Ok(provider),
-        // The application has outlived its test harness, so no more faults can be injected.
-        None => provider_for("vm", address),
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct FaultProvider {
-    broker: String,
     endpoint: Arc<Endpoint>,
     clock: Clock,
+    run: Arc<Run>,
     /// The pending injected send failures. Each entry makes one send to that destination fail.
     failing_sends: Arc<Mutex<Vec<Destination>>>,
     connections: Mutex<Vec<Weak<FaultConnection>>>,
 }
 
 impl FaultProvider {
-    /// Creates a fault-injecting provider for the embedded broker named `broker`, and adds it to `PROVIDERS`.
-    pub(super) fn register(broker: &str, endpoint: Endpoint, clock: Clock) -> Arc<Self> {
+    pub(super) fn new(endpoint: Endpoint, clock: Clock, run: Arc<Run>) -> Arc<Self> {
         let (failing_sends, connections) = Default::default();
-        let provider = Arc::new(Self {
-            broker: broker.to_owned(),
-            endpoint: Arc::new(endpoint),
-            clock,
-            failing_sends,
-            connections,
-        });
-        let mut providers = PROVIDERS.lock();
-        providers.retain(|_, provider| provider.strong_count() > 0);
-        providers.insert(broker.to_owned(), Arc::downgrade(&provider));
-        provider
-    }
-
-    pub(super) fn url(&self) -> String {
-        format!("{TEST_SCHEME}://{}", self.broker)
+        Arc::new(Self { endpoint: Arc::new(endpoint), clock, run, failing_sends, connections })
     }
 
     pub(super) fn fail_next_send(&self, destination: Destination) {
@@ -84,13 +54,24 @@ impl Provider for FaultProvider {
         self.clock.clone()
     }
 
+    fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
+        // A broker that has stopped is an outage, and says nothing about the message.
+        self.endpoint.provider().map_or(Ok(()), |broker| broker.check_send(message))
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let sink = Arc::new(FaultSink(Mutex::new(Some(sink))));
-        let broker = self.endpoint.provider()?.connect(options, Arc::clone(&sink) as _).await?;
+        let provider = self.endpoint.provider()?;
+        let broker: Arc<dyn ProviderConnection> = if self.run.is_recording {
+            let run = Arc::clone(&self.run);
+            Arc::new(Interceptor::connect(&*provider, options, Arc::clone(&sink) as _, run).await?)
+        } else {
+            provider.connect(options, Arc::clone(&sink) as _).await?
+        };
         let connection = Arc::new(FaultConnection {
             capabilities: broker.capabilities(),
             broker: Mutex::new(Some(broker)),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::DestinationStats;
 use corriere_core::{Destination, Selector};
 
-use super::running_app::{RunningTestApp, WAIT_TIMEOUT};
+use super::running_app::RunningTestApp;
 use super::stats::ListenerStats;
 use corriere_container::harness;
 use corriere_container::listener::ListenerDef;
@@ -49,12 +49,13 @@ impl RunningTestApp {
                 }
             }
         };
-        tokio::time::timeout(WAIT_TIMEOUT, wait).await.unwrap_or_else(|_| {
+        let patience = self.run().patience;
+        tokio::time::timeout(patience, wait).await.unwrap_or_else(|_| {
             let containers = self.application().listener_registry().all();
             let statuses: Vec<_> =
                 containers.iter().map(|container| (container.listener().id, container.status())).collect();
             let waits: String = containers.iter().map(describe_waits).collect();
-            panic!("the listeners did not become idle within {WAIT_TIMEOUT:?}{waits}: {statuses:#?}")
+            panic!("the listeners did not become idle within {patience:.0?}{waits}: {statuses:#?}")
         })
     }
 
@@ -75,9 +76,10 @@ impl RunningTestApp {
         let container = self.container(&listener);
         let destination = container.settings().destination.clone();
         let wait = self.wait_until_idle(&container);
-        let Ok((counts, delayed)) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
+        let patience = self.run().patience;
+        let Ok((counts, delayed)) = tokio::time::timeout(patience, wait).await else {
             panic!(
-                "listener `{}` did not become idle within {WAIT_TIMEOUT:?}{}: {destination}: {:?}, \
+                "listener `{}` did not become idle within {patience:.0?}{}: {destination}: {:?}, \
                  container: {:?}",
                 listener.id,
                 describe_waits(&container),
@@ -93,6 +95,7 @@ impl RunningTestApp {
             dead_lettered: counts.dead_lettered,
             delayed,
             failures: tally.failures,
+            may_have_duplicates: self.run().has_struck(),
         }
     }
 
@@ -115,7 +118,11 @@ impl RunningTestApp {
             let has_work =
                 is_receiving && (counts.in_flight > 0 || status.subscribed < status.workers.max(1));
             // Wait for pending writes, which a crash would otherwise lose.
-            let is_idle = !has_work && !is_firing && status.busy == waiting && broker.pending_writes() == 0;
+            let is_idle = !has_work
+                && !is_firing
+                && status.busy == waiting
+                && broker.pending_writes() == 0
+                && !self.run().is_recovering();
             if is_idle
                 && (counts.pending == delayed || self.has_no_match(selector.as_ref(), destination).await)
                 && broker.counts(destination).unwrap_or_default() == counts

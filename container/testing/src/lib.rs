@@ -5,23 +5,43 @@
 //!
 //! The broker uses the real journal on a simulated file system. Use [`RunningTestApp::crash`] and
 //! [`RunningTestApp::power_cut`] to test recovery.
+//!
+//! A command of the application passes these layers on its way to the test broker:
+//!
+//! 1. `rules` refuses what the production broker would.
+//! 2. `faults` fails what the test has asked to fail.
+//! 3. `interceptor` exists in a `#[corriere::test(faults)]`, which `explorer` runs once for each `case`. It shows the command to
+//!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step.
 
+mod case;
+mod explorer;
 mod faults;
 mod idle;
+mod interceptor;
 mod observer;
+mod probe;
+mod registry;
+mod report;
 mod restart;
+mod rules;
+mod run;
 mod running_app;
 #[cfg(feature = "sql")]
 mod sagas;
 mod setup;
+mod stand_in;
 mod stats;
 mod transport;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 
 use corriere_core::{Clock, Timestamp};
 use corriere_simulation::SimFileSystem;
+#[cfg(feature = "sql")]
+use corriere_sql::harness::default_queues;
 use tempfile::TempDir;
+use tokio::runtime::Runtime;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 
@@ -31,8 +51,12 @@ use corriere_container::config::Document;
 use corriere_container::harness;
 use corriere_container::listener::ListenerDef;
 use corriere_container::observability::log_filter;
+#[doc(hidden)]
+pub use explorer::run_test_with_faults;
+use run::Run;
 pub use running_app::RunningTestApp;
 use setup::{Customizer, Setup};
+use stand_in::Production;
 pub use stats::{CountAssertion, ListenerStats};
 use transport::Transport;
 
@@ -50,6 +74,8 @@ pub struct TestApp {
     customizers: Vec<Customizer>,
     listeners: Vec<ListenerDef>,
     transport: Transport,
+    production: Production,
+    run: Arc<Run>,
 }
 
 impl std::fmt::Debug for TestApp {
@@ -69,17 +95,24 @@ impl TestApp {
     /// Creates a test application with no configuration, listeners or beans.
     #[expect(clippy::new_without_default, reason = "test applications should be created explicitly")]
     pub fn new() -> Self {
+        Self::for_run(Run::plain())
+    }
+
+    fn for_run(run: Arc<Run>) -> Self {
         Self {
             document: Document::new(),
             overrides: Vec::new(),
             customizers: Vec::new(),
             listeners: Vec::new(),
             transport: Transport::Vm,
+            production: Production::default(),
+            run,
         }
     }
 
     /// Sets the configuration from a TOML string. All connection factories connect to the test broker,
-    /// regardless of their URLs. `data_directory` and environment variables are ignored.
+    /// which has the [rules of the broker](Self::provider) that each URL names. `data_directory` and environment
+    /// variables are ignored.
     ///
     /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database, which survives
     /// simulated crashes and is deleted after the test. To use another database, name it with
@@ -99,6 +132,24 @@ impl TestApp {
     /// Overrides take precedence over [`TestApp::config`], regardless of call order.
     pub fn set(mut self, key: &str, value: impl Into<config::ValueKind>) -> Self {
         self.overrides.push((key.to_owned(), value.into()));
+        self
+    }
+
+    /// Gives the test broker the rules of `kafka`, `nats`, `rabbitmq`, `postgres`, `activemq` or `corriere`, whatever the
+    /// configuration names. By default, each connection factory's URL decides, and a `tcp:` URL means ActiveMQ.
+    ///
+    /// The rules are the provider's capabilities, its limits for names, and its default limit for a message's size. In a
+    /// `#[corriere::test(faults)]`, a commit can also fail between its sends and its acknowledgements, unless the provider
+    /// commits atomically. No server is started or contacted.
+    ///
+    /// # Panics
+    /// Panics if the name is unknown, or if the provider's Cargo feature is not enabled.
+    #[track_caller]
+    pub fn provider(mut self, name: &str) -> Self {
+        match Production::named(name) {
+            Ok(production) => self.production = production,
+            Err(error) => panic!("{error}"),
+        }
         self
     }
 
@@ -151,25 +202,59 @@ impl TestApp {
     /// # Panics
     /// Panics if startup fails.
     pub async fn start(mut self) -> RunningTestApp {
+        let configured_queues = default_queues(&self.document);
         // The outbox relay would publish a real database's rows to the test broker, and then delete them.
         let databases = use_temporary_databases(&mut self.document);
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
+        let default_queues = configured_queues.or_else(|| default_queues(&self.document));
+        if !matches!(self.production, Production::Configured) {
+            replace_unresolved_urls(&mut self.document);
+        }
+        if self.run.is_recording {
+            reconnect_at_once(&mut self.document);
+        }
         #[cfg(feature = "sql")]
         let schemas = corriere_sql::harness::TestSchema::create_for(&mut self.document).await;
-        let Self { document, customizers, listeners, transport, .. } = self;
+        let Self { document, customizers, listeners, transport, production, run, .. } = self;
         let setup = Setup {
             document,
             customizers,
             listeners,
             transport,
+            production,
+            default_queues,
+            run,
             databases,
             #[cfg(feature = "sql")]
             _schemas: schemas.unwrap_or_else(|error| panic!("{error}")),
             clock: Clock::manual(START_TIME),
         };
         RunningTestApp::new(setup.start(SimFileSystem::new(), "").await)
+    }
+}
+
+#[cfg(not(feature = "sql"))]
+fn default_queues(_: &Document) -> Option<corriere_core::ConnectionFactory> {
+    None
+}
+
+/// Lets a test that names its provider use a configuration whose URLs come from the environment.
+fn replace_unresolved_urls(document: &mut Document) {
+    for (key, url) in document.text_in_each("connection_factories", "url") {
+        if url.contains("${") {
+            document.set(key, "vm://unresolved");
+        }
+    }
+}
+
+/// Spares the listeners that share a lost connection their wait.
+fn reconnect_at_once(document: &mut Document) {
+    let mut keys = document.key_in_each("listener_containers", "recovery_interval");
+    keys.push("listener_containers.default.recovery_interval".to_owned());
+    for key in keys {
+        document.set(key, "1ms");
     }
 }
 
@@ -193,21 +278,40 @@ fn database_directory() -> TempDir {
 
 /// Runs a `#[corriere::test]` function on its own runtime.
 #[doc(hidden)]
+#[track_caller]
 pub fn run_test<F, T>(test: F) -> T::Output
 where
     F: FnOnce(TestApp) -> T,
     T: Future,
 {
     init_logging();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap_or_else(|error| panic!("cannot start the test runtime: {error}"));
-    let output = catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(TestApp::new()))));
+    let (runtime, run) = (new_runtime(), Run::plain());
+    let output =
+        catch_unwind(AssertUnwindSafe(|| runtime.block_on(test(TestApp::for_run(Arc::clone(&run))))));
     // Do not wait for stuck blocking handlers, even if the test failed.
     runtime.shutdown_background();
-    output.unwrap_or_else(|panic| resume_unwind(panic))
+    let notes = report::notes(&run.record());
+    match output {
+        Ok(output) => {
+            // The test harness shows this if the test has returned an error.
+            if !notes.is_empty() {
+                eprintln!("{}", notes.trim_start());
+            }
+            output
+        }
+        Err(panic) => {
+            let text = panic.downcast_ref::<String>().map(String::as_str);
+            match text.or_else(|| panic.downcast_ref::<&str>().copied()) {
+                Some(text) if !notes.is_empty() => panic!("{text}{notes}"),
+                _ => resume_unwind(panic),
+            }
+        }
+    }
+}
+
+fn new_runtime() -> Runtime {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    runtime.unwrap_or_else(|error| panic!("cannot start the test runtime: {error}"))
 }
 
 /// Sends logs to the test output if `RUST_LOG` is set.

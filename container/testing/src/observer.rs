@@ -1,14 +1,20 @@
 //! Records delivery outcomes for test assertions.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use corriere_container::listener_container::{DeliveryObserver, DeliveryOutcome, DeliveryReport};
 
-/// Delivery outcomes, by listener id.
-#[derive(Debug, Default)]
-pub(super) struct OutcomeRecorder(Mutex<HashMap<&'static str, Tally>>);
+use super::run::{Run, Verdict};
+
+#[derive(Debug)]
+pub(super) struct OutcomeRecorder {
+    run: Arc<Run>,
+    /// By listener id.
+    tallies: Mutex<HashMap<&'static str, Tally>>,
+}
 
 /// The number of deliveries with each outcome, for one listener.
 #[derive(Clone, Debug, Default)]
@@ -20,22 +26,30 @@ pub(super) struct Tally {
 }
 
 impl OutcomeRecorder {
+    pub(super) fn new(run: &Arc<Run>) -> Arc<Self> {
+        Arc::new(Self { run: Arc::clone(run), tallies: Mutex::default() })
+    }
+
     pub(super) fn tally(&self, listener: &str) -> Tally {
-        self.0.lock().get(listener).cloned().unwrap_or_default()
+        self.tallies.lock().get(listener).cloned().unwrap_or_default()
     }
 }
 
 impl DeliveryObserver for OutcomeRecorder {
     fn on_delivery(&self, report: &DeliveryReport) {
-        let mut tallies = self.0.lock();
+        let verdict = self.run.on_report(report);
+        let mut tallies = self.tallies.lock();
         let tally = tallies.entry(report.listener).or_default();
-        match &report.failure {
-            Some(failure) => {
+        match (verdict, &report.failure) {
+            (Verdict::Excused, _) => {}
+            (Verdict::Acknowledged, _) => tally.acked += 1,
+            (Verdict::AsReported, Some(failure)) => {
                 tally.failed += 1;
                 tally.failures.push(failure.clone());
             }
-            None if report.outcome == DeliveryOutcome::Settled => tally.acked += 1,
-            None => {}
+            (Verdict::AsReported, None) => {
+                tally.acked += u64::from(report.outcome == DeliveryOutcome::Settled)
+            }
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Simulated crashes and restarts of a test application.
 
-use std::sync::Arc;
-
 use corriere_broker::Broker;
 use corriere_simulation::CrashMode;
 
+use super::observer::OutcomeRecorder;
 use super::running_app::RunningTestApp;
 use super::setup::Instance;
 use corriere_container::application::Application;
@@ -56,6 +55,7 @@ impl RunningTestApp {
     /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods that need the
     /// application, such as [`RunningTestApp::idle`], panic.
     pub async fn stop(mut self) -> Self {
+        self.run().recovered().await;
         if let Some(application) = self.instance.application.take() {
             application.stop().await;
         }
@@ -68,14 +68,16 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the application is running, or if startup fails.
     pub async fn start(mut self) -> Self {
-        let Instance { setup, application, outcomes, faults, .. } = &mut self.instance;
+        let Instance { setup, application, outcomes, stand_ins, .. } = &mut self.instance;
         assert!(application.is_none(), "the application is already running; call `stop` first");
-        *outcomes = Arc::default();
-        *application = Some(setup.start_application(faults, outcomes, " after the stop").await);
+        *outcomes = OutcomeRecorder::new(&setup.run);
+        *application = Some(setup.start_application(stand_ins, outcomes, " after the stop").await);
         self
     }
 
     async fn crash_and_restart(self, mode: CrashMode, context: &str) -> Self {
+        // Otherwise the crash would be a second fault in the same step.
+        self.run().recovered().await;
         let Self { instance: Instance { setup, files, application, broker, .. }, template, .. } = self;
         // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
         let surviving_files = files.crash(mode);

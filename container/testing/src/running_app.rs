@@ -1,22 +1,26 @@
 //! The running test application.
 
+use std::collections::HashSet;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
-use corriere_core::{Clock, ConnectionFactory, Destination, Message};
+use corriere_core::{Clock, ConnectionFactory, Destination, Message, identity};
 use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout_at};
 
+use super::run::Run;
 use super::setup::{Instance, STOPPED};
 use corriere_container::application::Application;
 use corriere_container::config::Destinations;
 
-/// Timeout for every wait in the harness. The test fails if the timeout expires.
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a wait lasts once the production broker's rules have refused something, which is the likely cause.
+const PATIENCE_AFTER_REFUSAL: Duration = Duration::from_secs(5);
 
 /// A running test application. Its methods panic instead of returning errors.
 ///
@@ -30,7 +34,7 @@ pub struct RunningTestApp {
 
 impl RunningTestApp {
     pub(super) fn new(instance: Instance) -> Self {
-        let url = format!("vm://{}", instance.broker.name());
+        let url = instance.stand_ins.url_for_test(&instance.broker);
         let factory = ConnectionFactory::from_url(&url).unwrap_or_else(|error| panic!("{error}"));
         let destinations = instance.application().destinations().clone();
         let template = JmsTemplate::builder(factory)
@@ -46,7 +50,7 @@ impl RunningTestApp {
     /// Panics if the send fails.
     pub async fn send<T: Serialize + Sync + ?Sized>(&self, destination: impl Carries<T>, value: &T) {
         let destination: DestinationRef = destination.into();
-        with_timeout(
+        self.with_timeout(
             &format!("the send to `{destination}`"),
             self.template.convert_and_send_to(destination.clone(), value),
         )
@@ -60,7 +64,7 @@ impl RunningTestApp {
     /// Panics if the send fails.
     pub async fn send_message(&self, destination: impl Into<DestinationRef>, message: &Message) {
         let destination = destination.into();
-        with_timeout(
+        self.with_timeout(
             &format!("the send to `{destination}`"),
             self.template.to(destination.clone()).send(message),
         )
@@ -86,6 +90,48 @@ impl RunningTestApp {
         self.instance.faults.drop_connections();
     }
 
+    /// Calls code that sends outside a listener, such as an HTTP handler, and returns its result.
+    ///
+    /// In a `#[corriere::test(faults)]`, its sends are steps too. If it fails because of the fault, it is called again, as
+    /// a client would repeat its request. Other sends outside listeners get no fault, because nothing would repeat them.
+    ///
+    /// ```
+    /// // Needs Corriere's `testing` feature.
+    /// use corriere::prelude::*;
+    ///
+    /// async fn place_order(template: &JmsTemplate, id: u64) -> Result<(), TemplateError> {
+    ///     template.convert_and_send_to("orders", &id).await.map(drop)
+    /// }
+    ///
+    /// #[corriere::main]
+    /// async fn main() -> Result<(), Error> {
+    ///     let app = TestApp::new().start().await;
+    ///     let template = app.application().template()?;
+    ///     app.call(async || place_order(&template, 7).await).await;
+    ///     assert_eq!(app.take_one::<u64>("orders").await, 7);
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Panics
+    /// Panics if the code fails for another reason.
+    pub async fn call<T, E: fmt::Debug>(&self, mut code: impl AsyncFnMut() -> Result<T, E>) -> T {
+        let run = self.run();
+        loop {
+            let (was_struck, call) = (run.has_struck_caller(), run.begin_caller());
+            match code().await {
+                Ok(value) => {
+                    run.end_caller(call, "returned Ok".to_owned());
+                    return value;
+                }
+                Err(error) => {
+                    run.end_caller(call, "returned an error".to_owned());
+                    assert!(run.has_struck_caller() && !was_struck, "the call failed: {error:?}");
+                }
+            }
+        }
+    }
+
     /// Receives the next message from a destination and decodes it.
     ///
     /// # Panics
@@ -107,11 +153,14 @@ impl RunningTestApp {
         let destination = destination.into();
         // A receive timeout would use the manual clock and never expire.
         let template = self.template.with_receive_timeout(ReceiveTimeout::Indefinite);
-        let received = with_timeout(
-            &format!("a message from `{destination}`"),
-            template.from(destination.clone()).receive(),
-        )
-        .await;
+        let received = self
+            .with_timeout(
+                &format!("a message from `{destination}`"),
+                template.from(destination.clone()).receive(),
+            )
+            .await;
+        // A fault in the sender's step must have had its effects, such as a second copy, before the test looks further.
+        self.run().recovered().await;
         received
             .unwrap_or_else(|error| panic!("receiving from `{destination}`: {error}"))
             .unwrap_or_else(|| panic!("broker stopped while waiting for a message from `{destination}`"))
@@ -137,10 +186,12 @@ impl RunningTestApp {
         let source = self.resolve(&destination.into());
         let Some(name) = self.instance.config.dead_letter_queue(&source) else { return Vec::new() };
         let template = self.template.with_receive_timeout(ReceiveTimeout::NoWait);
-        let mut messages = Vec::new();
+        let (mut messages, mut keys) = (Vec::new(), HashSet::new());
         loop {
             let received = template.from(format!("queue://{name}")).receive().await;
             match received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}")) {
+                // The fault has made the outbox send this one twice, and both copies have failed.
+                Some(message) if !keys.insert(identity::sender_key(&message)) && self.run().has_struck() => {}
                 Some(message) => messages.push(message),
                 None => return messages,
             }
@@ -217,6 +268,23 @@ impl RunningTestApp {
         self.instance.application.expect(STOPPED)
     }
 
+    pub(super) fn run(&self) -> &Run {
+        &self.instance.setup.run
+    }
+
+    async fn with_timeout<F: Future>(&self, description: &str, future: F) -> F::Output {
+        let (start, mut future) = (Instant::now(), pin!(future));
+        let mut waited = Duration::ZERO;
+        loop {
+            waited = self.run().patience.min(waited + PATIENCE_AFTER_REFUSAL);
+            if let Ok(output) = timeout_at(start + waited, &mut future).await {
+                return output;
+            }
+            let is_over = waited == self.run().patience || self.run().has_refusals();
+            assert!(!is_over, "timed out after {waited:.0?} waiting for {description}");
+        }
+    }
+
     fn resolve(&self, destination: &DestinationRef) -> Destination {
         destination.resolve(&self.destinations).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -228,12 +296,5 @@ impl fmt::Debug for Instance {
             .field("application", &self.application)
             .field("broker", &self.broker)
             .finish_non_exhaustive()
-    }
-}
-
-async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output {
-    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
-        Ok(output) => output,
-        Err(_) => panic!("timed out after {WAIT_TIMEOUT:?} waiting for {description}"),
     }
 }

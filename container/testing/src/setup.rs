@@ -3,22 +3,29 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_broker_host::config::EmbeddedBrokerConfig;
 use corriere_broker_host::{broker_settings, journal_options};
-use corriere_core::Clock;
+use corriere_core::{Clock, ConnectionFactory};
 use corriere_journal::JournalStore;
 use corriere_simulation::SimFileSystem;
 use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
+use super::probe::Probe;
+use super::run::Run;
+use super::stand_in::{Production, StandIns};
 use super::transport::Transport;
 use corriere_container::application::{Application, ApplicationBuilder};
 use corriere_container::config::Document;
+use corriere_container::extension::vm_name;
 use corriere_container::harness::Harness;
 use corriere_container::listener::ListenerDef;
+use corriere_container::listener_container::ListenerContainer;
 
 /// The store directory in the simulated file system.
 const DIRECTORY: &str = "/test";
@@ -26,6 +33,7 @@ const DIRECTORY: &str = "/test";
 const MAX_FILE_LENGTH: u64 = 1 << 20;
 const DATABASE_HINT: &str = "\nnote: a test replaces each configured database with an empty SQLite database; \
     to use another one, call `.set(\"data_sources.NAME.url\", url)`";
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const STOPPED: &str = "the application is stopped; call `start` first";
 
 /// A callback that customizes the application builder each time the test application starts.
@@ -38,6 +46,10 @@ pub(super) struct Setup {
     pub(super) customizers: Vec<Customizer>,
     pub(super) listeners: Vec<ListenerDef>,
     pub(super) transport: Transport,
+    pub(super) production: Production,
+    /// The queues that the configuration would keep in PostgreSQL.
+    pub(super) default_queues: Option<ConnectionFactory>,
+    pub(super) run: Arc<Run>,
     /// The directory of the databases that replace the configured ones.
     pub(super) databases: Option<TempDir>,
     #[cfg(feature = "sql")]
@@ -54,6 +66,7 @@ pub(super) struct Instance {
     pub(super) config: BrokerConfig,
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
+    pub(super) stand_ins: Arc<StandIns>,
     /// The last field, so that the databases outlive the application.
     pub(super) setup: Setup,
 }
@@ -86,22 +99,34 @@ impl Setup {
         let broker = Broker::start(&name, config.clone(), Arc::new(store), self.clock.clone())
             .unwrap_or_else(|error| panic!("cannot start the test broker{context}: {error}"));
 
-        let faults = FaultProvider::register(&name, self.transport.open(&broker).await, self.clock.clone());
-        let outcomes = Arc::new(OutcomeRecorder::default());
-        let application = Some(self.start_application(&faults, &outcomes, context).await);
-        Instance { files, application, broker, config, outcomes, faults, setup: self }
+        let endpoint = self.transport.open(&broker).await;
+        let faults = FaultProvider::new(endpoint, self.clock.clone(), Arc::clone(&self.run));
+        let stand_ins = Arc::new(StandIns::new(
+            &name,
+            Arc::clone(&faults) as _,
+            self.production.clone(),
+            self.default_queues.clone(),
+            Arc::clone(&self.run),
+        ));
+        let outcomes = OutcomeRecorder::new(&self.run);
+        let application = Some(self.start_application(&stand_ins, &outcomes, context).await);
+        Instance { files, application, broker, config, outcomes, faults, stand_ins, setup: self }
     }
 
-    /// Starts the application on the running broker behind `faults`.
+    /// Starts the application on the running broker behind `stand_ins`.
     pub(super) async fn start_application(
         &mut self,
-        faults: &FaultProvider,
+        stand_ins: &Arc<StandIns>,
         outcomes: &Arc<OutcomeRecorder>,
         context: &str,
     ) -> Application {
+        self.run.on_starting();
         let mut builder = Application::from_document(self.document.clone())
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
+        if self.run.is_recording {
+            builder = builder.middleware(Probe(Arc::clone(&self.run)));
+        }
         for customize in &self.customizers {
             builder = customize(builder);
         }
@@ -110,10 +135,45 @@ impl Setup {
             self.databases.get_or_insert_with(super::database_directory).path().to_owned()
         });
         let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
-        Harness { url: faults.url(), observer: Arc::clone(outcomes) as _ }
-            .attach(builder)
-            .start()
-            .await
-            .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"))
+        let harness = Harness {
+            url: stand_ins.url().to_owned(),
+            stand_in: Arc::clone(stand_ins) as _,
+            observer: Arc::clone(outcomes) as _,
+        };
+        let started = harness.attach(builder).start().await;
+        let application =
+            started.unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
+        self.run.on_started(application.listener_registry(), self.clock.clone());
+        for container in application.containers() {
+            if let Err(error) = wait_for_remote_listener(&container, self.run.patience).await {
+                let listener = container.listener().id;
+                panic!(
+                    "the application did not start{context}: listener `{listener}` cannot receive: {error}"
+                );
+            }
+        }
+        application
+    }
+}
+
+/// Waits until a listener has subscribed to what it takes for a remote broker. The application does not, because such a
+/// broker may be down for a long time.
+async fn wait_for_remote_listener(container: &ListenerContainer, patience: Duration) -> Result<(), String> {
+    if vm_name(container.settings().factory.url()).is_some() {
+        return Ok(());
+    }
+    let deadline = Instant::now() + patience;
+    loop {
+        let status = container.status();
+        if let Some(error) = status.connection_error {
+            return Err(error);
+        }
+        if !container.is_receiving() || status.subscribed + status.busy >= status.workers.max(1) {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            return Err(format!("it has not subscribed within {patience:.0?}"));
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A listener's delivery statistics since the test application started.
+/// A listener's delivery statistics since the test application started. A delivery that fails because of the fault of a
+/// `#[corriere::test(faults)]` is not counted.
 #[derive(Clone, Debug)]
 pub struct ListenerStats {
     pub(super) listener: &'static str,
@@ -11,6 +12,8 @@ pub struct ListenerStats {
     pub(super) dead_lettered: u64,
     pub(super) delayed: u64,
     pub(super) failures: Vec<String>,
+    /// Whether a fault may have duplicated a message.
+    pub(super) may_have_duplicates: bool,
 }
 
 /// One counter of [`ListenerStats`]. Call [`CountAssertion::times`] to assert its value.
@@ -58,12 +61,20 @@ impl ListenerStats {
 impl<'a> CountAssertion<'a> {
     /// Asserts that the count equals `expected`.
     ///
+    /// The fault of a `#[corriere::test(faults)]` can duplicate a message, which is no error in itself. After the fault,
+    /// the count may therefore be higher, unless `expected` is 0.
+    ///
     /// # Panics
     /// Panics with the listener's full statistics if the count differs.
     #[track_caller]
     pub fn times(self, expected: u64) -> &'a ListenerStats {
         let Self { stats, label, count } = self;
-        assert!(count == expected, "listener `{}`: expected {expected} {label}, got {stats}", stats.listener);
+        let has_duplicates = stats.may_have_duplicates && expected > 0 && count > expected;
+        assert!(
+            count == expected || has_duplicates,
+            "listener `{}`: expected {expected} {label}, got {stats}",
+            stats.listener
+        );
         stats
     }
 

@@ -287,14 +287,16 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
 
-/// The URL scheme of the test kit's provider. The application treats it like `vm:`.
+/// The URL scheme of the test kit's provider. The application treats `test://NAME` like `vm:`, and `test://NAME/PATH`
+/// like the URL of a remote broker.
 pub const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.
 #[must_use]
 pub fn vm_name(url: &str) -> Option<&str> {
     let (scheme, name) = url.split_once(':')?;
-    (scheme.eq_ignore_ascii_case("vm") || scheme == TEST_SCHEME).then(|| name.trim_matches('/'))
+    let name = name.trim_matches('/');
+    (scheme.eq_ignore_ascii_case("vm") || (scheme == TEST_SCHEME && !name.contains('/'))).then_some(name)
 }
 
 /// Describes a URL error without quoting the URL, which may be secret.
