@@ -44,6 +44,8 @@ async fn exchange_orders(url: &str) -> Application {
 
     send(&app, "json", &Message::from_bytes(confluent(url, &["json"]))).await;
     assert_eq!(take_value::<Value>(&app, "json").await, json!({ "id": 7 }));
+    send(&app, "protobuf", &Message::from_bytes(confluent(url, &["protobuf"]))).await;
+    assert_eq!(take_value::<Proto<u32>>(&app, "protobuf").await, Proto(300));
     app
 }
 
@@ -51,9 +53,7 @@ async fn exchange_orders(url: &str) -> Application {
 #[ignore = "needs Confluent's Python client; run `cargo xtask interop`"]
 async fn confluent_reads_what_we_write_and_the_reverse() {
     let registry = StandIn::start();
-    let app = exchange_orders(&registry.url).await;
-    send(&app, "protobuf", &Message::from_bytes(confluent(&registry.url, &["protobuf"]))).await;
-    assert_eq!(take_value::<Proto<u32>>(&app, "protobuf").await, Proto(300));
+    exchange_orders(&registry.url).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
