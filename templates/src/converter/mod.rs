@@ -176,7 +176,7 @@ impl dyn MessageConverter {
     /// See [`MessageConverter::to_message`].
     pub fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         #[cfg(feature = "protobuf")]
-        if let Some(name) = protobuf::full_name(type_name::serialized_name(value)) {
+        if let Some(name) = protobuf::full_name(serialized_name(value)) {
             return protobuf::encode(self, name, &value)
                 .map_err(|error| error.with_source_type(type_name::<T>()));
         }
