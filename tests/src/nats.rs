@@ -27,6 +27,15 @@ impl Nats {
     /// Panics if NATS is not installed or fails to start.
     #[must_use]
     pub fn start(count: usize, config: &str) -> Self {
+        Self::start_with("", count, config)
+    }
+
+    /// Starts servers that have further settings in their `jetstream` block.
+    ///
+    /// # Panics
+    /// Panics if NATS is not installed or fails to start.
+    #[must_use]
+    pub fn start_with(jetstream: &str, count: usize, config: &str) -> Self {
         let cluster_ports = Vec::from_iter((0..count).map(|_| free_port()));
         let routes =
             Vec::from_iter(cluster_ports.iter().map(|port| format!("'nats://127.0.0.1:{port}'"))).join(",");
@@ -35,7 +44,7 @@ impl Nats {
             let (port, http_port, directory) = (free_port(), free_port(), tempfile::tempdir().unwrap());
             let mut config = format!(
                 "server_name: node{index}\nlisten: '127.0.0.1:{port}'\nhttp: '127.0.0.1:{http_port}'\n\
-                 jetstream {{ store_dir: '{}' }}\n{config}\n",
+                 jetstream {{ store_dir: '{}'\n{jetstream} }}\n{config}\n",
                 directory.path().display()
             );
             if count > 1 {
@@ -154,7 +163,11 @@ fn program() -> PathBuf {
 }
 
 /// Returns an unused port below the ephemeral range, which stays free while a server restarts.
-fn free_port() -> u16 {
+///
+/// # Panics
+/// Panics if it finds none.
+#[must_use]
+pub fn free_port() -> u16 {
     let mut ports = (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }

@@ -39,7 +39,7 @@ pub(crate) fn destination<D: Driver>(
     } else if !is_topic && selector.is_some() {
         // The client would have to hold every message that does not match.
         "message selectors on queues"
-    } else if !is_topic && destination.is_wildcard() {
+    } else if !is_topic && destination.is_wildcard() && !D::HAS_WILDCARD_QUEUES {
         "wildcards in queue names"
     } else if is_topic && destination.name().starts_with("ActiveMQ.Advisory.") {
         "advisory topics"

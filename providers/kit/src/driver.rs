@@ -36,6 +36,9 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// to `false` if a later batch can overtake one that the link has to repeat. Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
 
+    /// Whether a receiver can consume all queues that match a wildcard. Default: `false`.
+    const HAS_WILDCARD_QUEUES: bool = false;
+
     /// Whether the broker drops a message whose duplicate id it has seen. If not, the broker of a `#[corriere::test]`
     /// keeps such a message too. Default: `false`.
     const DETECTS_DUPLICATES: bool = false;
@@ -45,7 +48,7 @@ pub trait Driver: Debug + Send + Sync + 'static {
     const DEFAULT_MAX_BYTES: Option<usize> = None;
 
     /// Checks a destination's name at startup, and before each send and subscription. The kit has already rejected
-    /// composite destinations, virtual and advisory topics, consumer priorities and wildcards in queue names.
+    /// composite destinations, virtual and advisory topics, consumer priorities and unsupported wildcards.
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`] if the broker cannot represent the name.
@@ -297,8 +300,8 @@ pub trait Receiver: Send + 'static {
     }
 
     /// Asks the broker to count a delivery and to redeliver the message after `delay`. Returns `false` if it cannot,
-    /// in which case the message waits in the window. The kit offers only failures that count as an attempt, under a
-    /// non-blocking policy, of messages without a key.
+    /// in which case the message waits in the window. The kit offers only failures that count as an attempt, of
+    /// messages that have no key and hold back no others.
     async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
         Ok(false)
     }

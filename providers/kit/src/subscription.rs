@@ -7,7 +7,7 @@ use corriere_core::{Destination, Selector};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Subscription {
-    /// The queue or topic. Only a topic can have wildcards.
+    /// The queue or topic. A queue has wildcards only if the driver [supports them](crate::Driver::HAS_WILDCARD_QUEUES).
     pub destination: Destination,
     /// The subscription's name and lifetime. A [`SubscriptionKind::Durable`] name is scoped to the connection's client
     /// id, which the kit has checked to be present.

@@ -1,30 +1,34 @@
 //! Finds, creates and deletes the JetStream consumers of queues and subscriptions.
 
 use std::collections::HashSet;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::jetstream::consumer::{AckPolicy, Config, DeliverPolicy, Info};
+use async_nats::jetstream::consumer::{AckPolicy, Config, Info};
 use async_nats::jetstream::{AckKind, ErrorCode};
 use async_nats::{HeaderMap, Subject, Subscriber};
 use bytes::Bytes;
-use corriere_core::provider::{LagGauge, ProviderError, SubscriptionKind};
+use corriere_core::provider::{ProviderError, StartPosition, SubscriptionKind};
 use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::task::JoinSet;
 
 use crate::connection::Connection;
-use crate::error::Failure;
-use crate::{names, streams};
+use crate::error::{Failure, may_not_publish};
+use crate::{message, names, streams};
 
 /// The time without a pull after which NATS deletes a non-durable subscription.
 pub(crate) const INACTIVE_THRESHOLD: Duration = Duration::from_secs(60);
-const LAG_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of stream positions, before the latest delivery, that are searched for abandoned messages.
 const MAX_RECLAIMED_POSITIONS: u64 = 100_000;
+/// The metadata key that marks a consumer with a chosen name as one that the provider has created.
+const CREATOR_KEY: &str = "created-by";
+const CREATOR: &str = "corriere";
 const NOT_FOUND: &[ErrorCode] = &[ErrorCode::CONSUMER_NOT_FOUND, ErrorCode::STREAM_NOT_FOUND];
+const QUEUE_IS_TAKEN: &[ErrorCode] =
+    &[ErrorCode::CONSUMER_WQ_CONSUMER_NOT_UNIQUE, ErrorCode::CONSUMER_WQ_MULTIPLE_UNFILTERED];
 
 /// A JetStream consumer, which need not exist.
 #[derive(Clone)]
@@ -34,48 +38,117 @@ pub(crate) struct Consumer {
     pub(crate) name: String,
 }
 
+impl fmt::Display for Consumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "consumer `{}` of stream `{}`", self.name, self.stream)
+    }
+}
+
 impl Consumer {
     /// Returns the subscription's consumer and its configuration. The consumer is created if necessary.
     pub(crate) async fn declare(
         connection: &Arc<Connection>,
         subscription: &Subscription,
     ) -> Result<(Self, Config), Failure> {
-        let Subscription { destination, kind, .. } = subscription;
-        let context = &connection.context;
-        let name = match names::subscription(kind, context.options().client_id.as_deref()) {
-            Some(name) => name,
-            None if destination.is_topic() => format!("corriere-subscriber-{}", connection.unique_id()),
-            None => names::queue(destination),
-        };
-        let stream = streams::declare(connection, destination).await?;
-        let consumer = Self { connection: Arc::clone(connection), stream, name };
+        let consumer = Self::locate(connection, subscription).await?;
         let config = match consumer.info().await? {
             None => consumer.create(subscription).await?,
-            Some(_) if kind.durable_name().is_some() && consumer.is_in_use().await? => {
-                return Err(context.subscription_in_use(kind, "another connection").into());
-            }
-            Some(info) if kind.name().is_some() && consumer.has_other_topic(&info.config, subscription) => {
-                if consumer.is_in_use().await? {
-                    return Err(context
-                        .subscription_in_use(kind, "a consumer with a different topic")
-                        .into());
-                }
-                tracing::warn!(
-                    consumer = consumer.name,
-                    discarded = info.num_pending + info.num_ack_pending as u64,
-                    "replacing a NATS subscription whose topic has changed"
-                );
-                consumer.delete().await?;
-                consumer.create(subscription).await?
-            }
-            Some(info) => info.config,
+            Some(info) if subscription.cursor.group.is_some() => info.config,
+            Some(info) => consumer.reopen(*info, subscription).await?,
         };
-        if let Some(requirement) = unmet_requirement(&config) {
-            let reason =
-                format!("consumer `{}` of stream `{}` must {requirement}", consumer.name, consumer.stream);
-            return Err(invalid_destination(destination, &reason).into());
+        if let Some(requirement) = consumer.unmet_requirement(&config, subscription) {
+            let reason = format!("{consumer} must {requirement}");
+            return Err(invalid_destination(&subscription.destination, &reason).into());
         }
+        consumer.check_permissions().await?;
         Ok((consumer, config))
+    }
+
+    /// Chooses the name, and finds or creates the stream.
+    async fn locate(connection: &Arc<Connection>, subscription: &Subscription) -> Result<Self, Failure> {
+        let Subscription { destination, kind, cursor, .. } = subscription;
+        let (stream, name) = if let Some(group) = &cursor.group {
+            let (stream, name) =
+                names::split_consumer(group).map_err(|reason| invalid_destination(destination, reason))?;
+            (stream, name.to_owned())
+        } else if let Some(name) =
+            names::subscription(kind, connection.context.options().client_id.as_deref())
+        {
+            (None, name)
+        } else if destination.is_topic() {
+            (None, format!("corriere-subscriber-{}", connection.unique_id()))
+        } else {
+            (None, names::queue(destination))
+        };
+        let stream = match stream {
+            Some(stream) => stream.to_owned(),
+            None => streams::declare(connection, destination).await?,
+        };
+        Ok(Self { connection: Arc::clone(connection), stream, name })
+    }
+
+    /// Applies the rules of subscriptions to an existing consumer that the provider has named.
+    async fn reopen(&self, info: Info, subscription: &Subscription) -> Result<Config, Failure> {
+        let (context, kind) = (&self.connection.context, &subscription.kind);
+        if kind.durable_name().is_some() && self.is_in_use().await? {
+            return Err(context.subscription_in_use(kind, "another connection").into());
+        }
+        if kind.name().is_none() || !self.has_other_topic(&info.config, subscription) {
+            return Ok(info.config);
+        }
+        if self.is_in_use().await? {
+            return Err(context.subscription_in_use(kind, "a consumer with a different topic").into());
+        }
+        tracing::warn!(
+            consumer = self.name,
+            discarded = info.num_pending + info.num_ack_pending as u64,
+            "replacing a NATS subscription whose topic has changed"
+        );
+        self.delete().await?;
+        self.create(subscription).await
+    }
+
+    /// Returns what has to change in a consumer that would lose or strand messages, or deliver the wrong ones.
+    fn unmet_requirement(&self, config: &Config, subscription: &Subscription) -> Option<String> {
+        let wanted = self.connection.endpoint.subjects.filters(&subscription.destination);
+        // Without a filter, only the stream's subjects would tell, and a consumer need not be allowed to read those.
+        let is_wanted = |filter: &&str| *filter == ">" || wanted.iter().any(|it| names::covers(it, filter));
+        let requirement = if config.deliver_subject.is_some() {
+            "be a pull consumer"
+        } else if config.ack_policy != AckPolicy::Explicit {
+            "have the `ack_policy` `explicit`"
+        } else if config.headers_only {
+            "not set `headers_only`"
+        } else if config.max_deliver > 0 {
+            "not set `max_deliver`, at which NATS abandons a message without a dead letter; run `nats consumer edit \
+             --max-deliver=-1`, and set the listener's `redelivery.maximum_redeliveries` instead"
+        } else if subscription.cursor.group.is_some() {
+            let other = filters(config).into_iter().find(|filter| !is_wanted(filter))?;
+            return Some(format!(
+                "not select `{other}`; change the listener's destination or its `consumer_group`"
+            ));
+        } else {
+            return None;
+        };
+        Some(requirement.to_owned())
+    }
+
+    /// Tries a pull and an acknowledgement that have no effect. Otherwise a user who may not acknowledge would handle the
+    /// same messages again and again.
+    async fn check_permissions(&self) -> Result<(), Failure> {
+        let connection = &self.connection;
+        let pull =
+            connection.request(self.pull_subject(), HeaderMap::new(), Bytes::from_static(b"{")).await?;
+        let ack = connection.request(self.ack_subject(1), HeaderMap::new(), AckKind::Progress.into()).await?;
+        if let Err(failure) = pull.wait().await
+            && failure.is_denied()
+        {
+            return Err(failure);
+        }
+        if ack.wait().await.is_err_and(|failure| failure.is_denied()) {
+            return Err(may_not_publish(&format!("$JS.ACK.{}.{}.>", self.stream, self.name)).into());
+        }
+        Ok(())
     }
 
     /// Deletes a durable subscription, unless it is in use.
@@ -104,7 +177,16 @@ impl Consumer {
         format!("CONSUMER.{verb}.{}.{}", self.stream, self.name)
     }
 
-    async fn info(&self) -> Result<Option<Box<Info>>, Failure> {
+    pub(crate) fn pull_subject(&self) -> Subject {
+        self.connection.endpoint.api_subject(&self.operation("MSG.NEXT")).into()
+    }
+
+    /// Returns a subject that settles the message at `position`, for which the server's own did not arrive.
+    pub(crate) fn ack_subject(&self, position: u64) -> Subject {
+        format!("$JS.ACK.{}.{}.1.{position}.1.0.0", self.stream, self.name).into()
+    }
+
+    pub(crate) async fn info(&self) -> Result<Option<Box<Info>>, Failure> {
         match self.connection.call::<Box<Info>>(&self.operation("INFO"), None).await {
             Ok(info) => Ok(Some(info)),
             Err(failure) if failure.has_code(NOT_FOUND) => Ok(None),
@@ -115,10 +197,9 @@ impl Consumer {
     async fn create(&self, subscription: &Subscription) -> Result<Config, Failure> {
         let (endpoint, destination) = (&self.connection.endpoint, &subscription.destination);
         let is_durable = !destination.is_topic() || subscription.kind.is_durable();
-        let config = Config {
+        let mut config = Config {
             durable_name: Some(self.name.clone()),
             filter_subjects: endpoint.subjects.filters(destination),
-            deliver_policy: if destination.is_topic() { DeliverPolicy::New } else { DeliverPolicy::All },
             ack_policy: AckPolicy::Explicit,
             ack_wait: endpoint.ack_wait,
             // The pulls limit what each process holds. Messages that await a retry would use up a limit here.
@@ -126,18 +207,43 @@ impl Consumer {
             inactive_threshold: if is_durable { Duration::ZERO } else { INACTIVE_THRESHOLD },
             ..Config::default()
         };
-        let request = json!({ "stream_name": self.stream, "action": "create", "config": config });
-        match self.connection.call::<Box<Info>>(&self.operation("CREATE"), Some(request)).await {
-            Ok(info) => Ok(info.config),
-            // Another process may have created the consumer in the meantime.
-            Err(failure) if failure.has_code(&[ErrorCode::CONSUMER_ALREADY_EXISTS]) => {
-                match self.info().await? {
-                    Some(info) if !self.has_other_topic(&info.config, subscription) => Ok(info.config),
-                    _ => Err(failure),
-                }
-            }
-            Err(failure) => Err(failure),
+        if subscription.cursor.group.is_some() {
+            config.metadata.insert(CREATOR_KEY.to_owned(), CREATOR.to_owned());
         }
+        let mut config = json!(config);
+        let default_start =
+            if destination.is_topic() { StartPosition::Latest } else { StartPosition::Earliest };
+        config["deliver_policy"] = match subscription.cursor.start.unwrap_or(default_start) {
+            StartPosition::Latest => json!("new"),
+            StartPosition::Time(time) => {
+                config["opt_start_time"] = json!(message::server_time(time)?.to_string());
+                json!("by_start_time")
+            }
+            StartPosition::Earliest => json!("all"),
+        };
+        let request = json!({ "stream_name": self.stream, "action": "create", "config": config });
+        let failure = match self.connection.call::<Box<Info>>(&self.operation("CREATE"), Some(request)).await
+        {
+            Ok(info) => return Ok(info.config),
+            Err(failure) => failure,
+        };
+        // Another process may have created the consumer in the meantime.
+        if failure.has_code(&[ErrorCode::CONSUMER_ALREADY_EXISTS])
+            && let Some(info) = self.info().await?
+            && !self.has_other_topic(&info.config, subscription)
+        {
+            return Ok(info.config);
+        }
+        let advice = if failure.has_code(QUEUE_IS_TAKEN) {
+            "a work-queue stream has one consumer for each subject, so take that over with `consumer_group`"
+        } else if failure.has_code(&[ErrorCode::CONSUMER_WQ_CONSUMER_NOT_DELIVER_ALL]) {
+            "a subscription or a `start_position` needs a stream with another retention policy"
+        } else if failure.has_code(NOT_FOUND) {
+            "create the stream, or correct `consumer_group`"
+        } else {
+            return Err(failure);
+        };
+        Err(invalid_destination(destination, &format!("cannot create {self}: {failure}; {advice}")).into())
     }
 
     pub(crate) async fn delete(&self) -> Result<(), Failure> {
@@ -156,7 +262,7 @@ impl Consumer {
 
     /// Asks whether another connection is using the consumer. JetStream knows only of those that are pulling at this moment.
     async fn is_in_use(&self) -> Result<bool, Failure> {
-        let subject = names::presence(&self.stream, &self.name);
+        let subject = self.connection.endpoint.subjects.presence(&self.stream, &self.name);
         match self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?.wait().await {
             Ok(_) => Ok(true),
             Err(Failure::NoResponders | Failure::TimedOut) => Ok(false),
@@ -166,15 +272,16 @@ impl Consumer {
 
     /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the caller has `held`.
     /// They were lost in a crash or on their way, and later messages would overtake them until `ack_wait` ends. Does
-    /// nothing if another connection uses the consumer, because it may have them.
+    /// nothing if another connection may be using the consumer, because it may have them.
     pub(crate) async fn reclaim(&self, held: &HashSet<u64>) -> Result<(), Failure> {
         let Some(info) = self.info().await? else { return Ok(()) };
         if info.num_ack_pending <= held.len() || self.is_in_use().await? {
             return Ok(());
         }
-        let (last, delivery) = (info.delivered.stream_sequence, info.delivered.consumer_sequence);
+        let last = info.delivered.stream_sequence;
         let floor = info.ack_floor.stream_sequence.max(last.saturating_sub(MAX_RECLAIMED_POSITIONS));
         let subject = |position: u64| {
+            let delivery = info.delivered.consumer_sequence;
             Subject::from(format!("$JS.ACK.{}.{}.1.{position}.{delivery}.0.0", self.stream, self.name))
         };
         // NATS cannot list the unacknowledged messages, but ignores the release of any other.
@@ -192,19 +299,13 @@ impl Consumer {
         Ok(())
     }
 
-    /// Starts the tasks that run while this process uses the consumer. Dropping the set stops them.
-    pub(crate) async fn attend(&self, subscription: &Subscription) -> Result<JoinSet<()>, ProviderError> {
-        let mut tasks = JoinSet::new();
-        if !subscription.is_private() {
-            let questions = self.connection.subscribe(names::presence(&self.stream, &self.name)).await?;
-            tasks.spawn(self.clone().answer(questions));
-            self.connection
-                .round_trip()
-                .await
-                .map_err(|failure| self.connection.error(&self.name, failure))?;
-        }
-        tasks.spawn(self.clone().monitor(subscription.lag.clone()));
-        Ok(tasks)
+    /// Returns the task that tells other connections that this one uses the consumer.
+    pub(crate) async fn attend(&self) -> Result<impl Future<Output = ()> + Send + use<>, ProviderError> {
+        let connection = &self.connection;
+        let questions =
+            connection.subscribe(connection.endpoint.subjects.presence(&self.stream, &self.name)).await?;
+        connection.round_trip().await.map_err(|failure| connection.error(self, failure))?;
+        Ok(self.clone().answer(questions))
     }
 
     async fn answer(self, mut questions: Subscriber) {
@@ -217,31 +318,19 @@ impl Consumer {
             }
         }
     }
-
-    /// Reports the lag. Ends the connection if the consumer cannot deliver, so that the application stops being ready
-    /// and declares the consumer again.
-    async fn monitor(self, lag: LagGauge) {
-        let reason = loop {
-            match self.info().await {
-                Ok(Some(info)) => lag.set(info.num_pending),
-                Ok(None) => break "it has been deleted".to_owned(),
-                Err(failure) => break failure.to_string(),
-            }
-            tokio::time::sleep(LAG_INTERVAL).await;
-        };
-        self.connection.context.fail(&format!("consumer `{}` is unavailable: {reason}", self.name));
-    }
 }
 
-/// Returns what has to change in a consumer that would lose or strand messages.
-fn unmet_requirement(config: &Config) -> Option<&'static str> {
-    if config.deliver_subject.is_some() {
-        Some("be a pull consumer")
-    } else if config.ack_policy != AckPolicy::Explicit {
-        Some("have the `ack_policy` `explicit`")
-    } else if config.max_deliver > 0 {
-        Some("not set `max_deliver`; set the listener's `redelivery.maximum_redeliveries` instead")
-    } else {
-        None
+/// Returns whether a listener has taken over a consumer that somebody else has created. Native workers may share it, so
+/// the provider neither changes it nor reclaims its messages.
+pub(crate) fn is_foreign(config: &Config, subscription: &Subscription) -> bool {
+    subscription.cursor.group.is_some() && config.metadata.get(CREATOR_KEY).is_none_or(|name| name != CREATOR)
+}
+
+/// Returns the subjects that a consumer selects from its stream.
+pub(crate) fn filters(config: &Config) -> Vec<&str> {
+    match (config.filter_subjects.as_slice(), config.filter_subject.as_str()) {
+        ([], "") => vec![">"],
+        ([], filter) => vec![filter],
+        (filters, _) => filters.iter().map(String::as_str).collect(),
     }
 }

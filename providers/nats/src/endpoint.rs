@@ -10,7 +10,7 @@ use corriere_core::user_info::redact_user_info;
 use corriere_provider_kit::split_options;
 use parking_lot::Mutex;
 
-use crate::names::Subjects;
+use crate::names::{Subjects, is_name};
 
 pub(crate) const SCHEME: &str = "nats";
 pub(crate) const TLS_SCHEME: &str = "nats+ssl";
@@ -29,6 +29,8 @@ pub(crate) struct Endpoint {
     pub(crate) servers: Vec<ServerAddr>,
     pub(crate) uses_tls: bool,
     pub(crate) subjects: Subjects,
+    /// The JetStream domain, or `None` for that of the server that the client connects to.
+    pub(crate) domain: Option<String>,
     /// The file with the user's JWT and key.
     pub(crate) credentials: Option<PathBuf>,
     /// Whether a missing stream is created.
@@ -68,6 +70,7 @@ impl Endpoint {
             servers,
             uses_tls: scheme == TLS_SCHEME,
             subjects: Subjects::default(),
+            domain: None,
             credentials: None,
             creates_streams: true,
             replicas: None,
@@ -95,6 +98,14 @@ impl Endpoint {
                 self.creates_streams = value.parse().map_err(|_| "nats.createStreams=true|false")?;
             }
             "nats.credentials" => self.credentials = Some(value.into()),
+            "nats.delayPrefix" => {
+                self.subjects.set_delay_prefix(value).ok_or("nats.delayPrefix=SUBJECT.")?;
+            }
+            "nats.domain" if is_name(value) => self.domain = Some(value.to_owned()),
+            "nats.domain" => return Err("nats.domain=NAME (without whitespace, dots or wildcards)"),
+            "nats.inboxPrefix" => {
+                self.subjects.set_inbox_prefix(value).ok_or("nats.inboxPrefix=_INBOX_NAME or _INBOX.NAME")?;
+            }
             "nats.replicas" => {
                 let Ok(replicas @ 1..=5) = value.parse::<usize>() else {
                     return Err("nats.replicas=COUNT (1 to 5)");
@@ -102,15 +113,24 @@ impl Endpoint {
                 self.replicas = Some(replicas);
             }
             "nats.topicPrefix" => {
-                self.subjects = Subjects::with_topic_prefix(value).ok_or("nats.topicPrefix=[SUBJECT.]")?;
+                self.subjects.set_topic_prefix(value).ok_or("nats.topicPrefix=[SUBJECT.]")?;
             }
             _ => {
                 return Err(
-                    "nats.ackWait, nats.createStreams, nats.credentials, nats.replicas or nats.topicPrefix",
+                    "nats.ackWait, nats.createStreams, nats.credentials, nats.delayPrefix, nats.domain, nats.inboxPrefix, \
+                     nats.replicas or nats.topicPrefix",
                 );
             }
         }
         Ok(())
+    }
+
+    /// Returns the subject of an operation of the JetStream API, such as `STREAM.NAMES`.
+    pub(crate) fn api_subject(&self, operation: &str) -> String {
+        match &self.domain {
+            Some(domain) => format!("$JS.{domain}.API.{operation}"),
+            None => format!("$JS.API.{operation}"),
+        }
     }
 
     pub(crate) fn unreachable(&self, reason: impl Display) -> ProviderError {
@@ -148,6 +168,9 @@ mod tests {
             ("a?nats.replicas=0", "1 to 5"),
             ("a?nats.ackWait=30s", "MILLISECONDS"),
             ("a?nats.topicPrefix=x", "SUBJECT."),
+            ("a?nats.delayPrefix=", "SUBJECT."),
+            ("a?nats.domain=a.b", "NAME"),
+            ("a?nats.inboxPrefix=shop", "_INBOX_NAME"),
         ] {
             let error = Endpoint::parse(SCHEME, address).unwrap_err().to_string();
             assert!(error.contains(expected) && !error.contains("secret"), "{error}");

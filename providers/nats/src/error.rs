@@ -35,6 +35,8 @@ pub(crate) enum Failure {
     NoResponders,
     /// No reply arrived, so the request may have taken effect.
     TimedOut,
+    /// The user may not subscribe to this subject, so no reply can arrive.
+    CannotSubscribe(String),
     JetStream(jetstream::Error),
     Other(ProviderError),
 }
@@ -72,7 +74,13 @@ impl From<ProviderError> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoResponders => f.write_str("JetStream is not enabled or has no leader"),
+            Self::NoResponders => {
+                f.write_str("no stream or consumer answers; it does not exist, or has no leader")
+            }
+            Self::CannotSubscribe(subject) => write!(
+                f,
+                "the NATS user may not subscribe to `{subject}`; grant that, or set `nats.inboxPrefix`"
+            ),
             Self::TimedOut => f.write_str("NATS did not answer in time, but may have executed the request"),
             Self::JetStream(error) => write!(f, "{error}"),
             Self::Other(error) => write!(f, "{error}"),
@@ -82,4 +90,8 @@ impl fmt::Display for Failure {
 
 pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
     ProviderError::Remote { exception: "NATS".to_owned(), reason: reason.into() }
+}
+
+pub(crate) fn may_not_publish(subject: &str) -> ProviderError {
+    ProviderError::Security { reason: format!("the NATS user may not publish to `{subject}`") }
 }

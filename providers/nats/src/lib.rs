@@ -23,7 +23,7 @@ mod streams;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::{Capability, Cursor, ProviderError};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
@@ -59,6 +59,15 @@ impl Driver for NatsDriver {
     const DETECTS_DUPLICATES: bool = true;
 
     const CAN_PIPELINE_OUTPUTS: bool = false;
+
+    const HAS_WILDCARD_QUEUES: bool = true;
+
+    fn check_cursor(&self, _: &Destination, cursor: &Cursor) -> Result<(), String> {
+        match cursor.group.as_deref().map(names::split_consumer) {
+            Some(Err(reason)) => Err(format!("invalid `consumer_group`: {reason}")),
+            _ => Ok(()),
+        }
+    }
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.subjects.check(destination)

@@ -45,9 +45,12 @@ impl Link for NatsLink {
         &self,
         destination: &Destination,
         letter: &Message,
-        original: &Tag,
+        tag: &Tag,
     ) -> Result<Record, ProviderError> {
-        Ok(Record::dead_letter(&self.connection, destination, letter, &original.headers))
+        match &tag.original {
+            Some(original) => Record::dead_letter(&self.connection, destination, letter, original),
+            None => self.encode(destination, letter),
+        }
     }
 
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
@@ -61,10 +64,13 @@ impl Link for NatsLink {
             return Ok(NatsReceiver::Pull(Box::new(receiver)));
         }
         if destination.is_topic() {
-            return Ok(NatsReceiver::Inbox(Inbox::open(&self.connection, destination).await?));
+            return Ok(NatsReceiver::of_inbox(
+                Inbox::open(&self.connection, destination).await?,
+                subscription,
+            ));
         }
         match self.temporary_queues.lock().get(destination) {
-            Some(inbox) => Ok(NatsReceiver::Inbox(Arc::clone(inbox))),
+            Some(inbox) => Ok(NatsReceiver::of_inbox(Arc::clone(inbox), subscription)),
             None => Err(invalid_destination(destination, "the temporary queue does not exist")),
         }
     }
@@ -74,7 +80,10 @@ impl Link for NatsLink {
         deleted.map_err(|failure| self.connection.error("cannot delete the subscription", failure))
     }
 
-    async fn create_temporary(&self, destination: Destination) -> Result<Destination, ProviderError> {
+    async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
+        let name = self.connection.endpoint.subjects.temporary_name(proposed.name());
+        let destination = Destination::temporary(proposed.kind(), &name)
+            .map_err(|error| invalid_destination(&proposed, &error.to_string()))?;
         if !destination.is_topic() {
             let inbox = Inbox::open(&self.connection, &destination).await?;
             self.temporary_queues.lock().insert(destination.clone(), inbox);

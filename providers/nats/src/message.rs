@@ -1,24 +1,31 @@
 //! Converts between JMS messages and NATS messages.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use async_nats::header::{NATS_MESSAGE_ID, NATS_SCHEDULE, NATS_SCHEDULE_TARGET};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, Subject};
 use bytes::Bytes;
-use corriere_core::message::DUPLICATE_ID;
+use corriere_core::dead_letter::default_queue;
+use corriere_core::message::{DUPLICATE_ID, NativeRecord};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::DELAY;
 use corriere_core::{Clock, Destination, Message, MessageId, Schedule, Timestamp};
-use corriere_provider_kit::plain;
+use corriere_provider_kit::plain::{self, Amendment};
 
 use crate::connection::Connection;
 use crate::endpoint::Endpoint;
 use crate::error::rejected;
+use crate::names;
 
 /// The prefix of the headers that instruct the server. They apply to one send, so a forwarded message must not keep them.
 const SERVER_HEADER_PREFIX: &str = "Nats-";
+/// The prefix under which a dead letter keeps those headers.
+const SAVED_HEADER_PREFIX: &str = "dlq-";
 /// The header that tells other clients where to publish a reply.
 const REPLY_SUBJECT: &str = "jms-reply-subject";
+/// The header of a dead letter that has [`Original::encoded_headers`].
+const ORIGINAL_HEADERS: &str = "dlqOriginalHeaders";
 /// The limit of JetStream for the headers of a message.
 const MAX_HEADER_BYTES: usize = 65_535;
 /// The latest time that the server's nanosecond clock can hold, in the year 2262.
@@ -32,6 +39,19 @@ pub(crate) struct Record {
     pub(crate) headers: HeaderMap,
     pub(crate) payload: Bytes,
     pub(crate) is_delayed: bool,
+    /// The headers for a dead letter that is too large with those that describe its failure.
+    fallback_headers: Option<HeaderMap>,
+    /// A wildcard whose one stream should store a dead letter, so that a listener does not create one for each subject.
+    pub(crate) wildcard: Option<Destination>,
+}
+
+/// What a dead letter needs of the message that it replaces.
+pub(crate) struct Original {
+    pub(crate) message: Arc<Message>,
+    /// The wildcard that the message has matched.
+    pub(crate) wildcard: Option<Destination>,
+    /// The headers in Base64, if the message has them only in a repaired form.
+    pub(crate) encoded_headers: Option<String>,
 }
 
 impl Record {
@@ -62,7 +82,11 @@ impl Record {
         destination: &Destination,
         message: &Message,
     ) -> Result<Self, ProviderError> {
-        let mut record = Self::new(endpoint, unique_id, destination, message);
+        let mut headers = kept_headers(destination, message).unwrap_or_else(|| encode_headers(message));
+        if let Some(reply_to) = &message.headers().reply_to {
+            headers.insert(REPLY_SUBJECT, endpoint.subjects.of(reply_to));
+        }
+        let mut record = Self::new(endpoint, unique_id, destination, message, headers);
         if let Some(id) = record.headers.get(DUPLICATE_ID) {
             // A duplicate id applies to one destination, but a stream can hold several.
             let id = format!("{} {id}", record.subject);
@@ -79,55 +103,77 @@ impl Record {
         Ok(record)
     }
 
-    /// Encodes a dead letter. If the failure's description does not fit, the letter gets the `original` headers.
+    /// Encodes a dead letter, which keeps the raw headers of its `original`.
     pub(crate) fn dead_letter(
         connection: &Connection,
         destination: &Destination,
         letter: &Message,
-        original: &HeaderMap,
-    ) -> Self {
-        let mut record = Self::new(&connection.endpoint, connection.unique_id(), destination, letter);
-        if let Err(error) = record.check_size(connection.client.max_payload(), 0) {
-            tracing::warn!(%destination, %error, "omitting the `dlq` properties of a dead letter");
-            record.headers = HeaderMap::new();
-            for (name, value) in application_headers(original) {
-                record.headers.append(name, value);
+        original: &Original,
+    ) -> Result<Self, ProviderError> {
+        let native = NativeRecord::from(&*original.message);
+        let raw = text_headers(&native).unwrap_or_default();
+        let amendment = plain::amend(application_headers(&raw), &original.message, letter);
+        let (mut headers, mut fallback) = (amended(&raw, amendment), HeaderMap::new());
+        for &(name, value) in &raw {
+            if name.starts_with(SERVER_HEADER_PREFIX) {
+                headers.append(format!("{SAVED_HEADER_PREFIX}{name}"), value);
+            } else if name != plain::EXPIRATION {
+                fallback.append(name, value);
             }
         }
-        record
+        if let Some(encoded) = &original.encoded_headers {
+            headers.insert(ORIGINAL_HEADERS, encoded.as_str());
+        }
+        let mut record =
+            Self::new(&connection.endpoint, connection.unique_id(), destination, letter, headers);
+        record.fallback_headers = Some(fallback);
+        if let Some(Ok(queues)) = original.wildcard.as_ref().map(default_queue)
+            && names::covers(queues.name(), destination.name())
+        {
+            record.wildcard = Some(queues);
+        }
+        let limit = connection.client.max_payload();
+        if record.check_size(limit, 0).is_err() && record.shrink() {
+            record.check_size(limit, 0)?;
+        }
+        Ok(record)
     }
 
-    fn new(endpoint: &Endpoint, unique_id: String, destination: &Destination, message: &Message) -> Self {
-        let encoded = plain::encode(message);
-        let mut headers = HeaderMap::new();
-        for (name, value) in encoded.headers {
-            // A listener that forwards the message must not delay it again.
-            if name.starts_with(SERVER_HEADER_PREFIX) || name == DELAY {
-                continue;
-            }
-            match name {
-                Cow::Borrowed(name) => headers.insert(HeaderName::from_static(name), value),
-                Cow::Owned(name) => headers.insert(name, value),
-            }
-        }
-        if let Some(reply_to) = &message.headers().reply_to {
-            headers.insert(REPLY_SUBJECT, endpoint.subjects.of(reply_to));
-        }
+    /// Removes the description of the failure from a dead letter. Returns `false` if there is nothing to remove.
+    pub(crate) fn shrink(&mut self) -> bool {
+        let Some(headers) = self.fallback_headers.take() else { return false };
+        tracing::warn!(destination = %self.destination, "omitting the `dlq` headers of a dead letter that is too large");
+        self.headers = headers;
+        true
+    }
+
+    fn new(
+        endpoint: &Endpoint,
+        unique_id: String,
+        destination: &Destination,
+        message: &Message,
+        mut headers: HeaderMap,
+    ) -> Self {
         // The id makes it safe to repeat a send that was not confirmed.
-        headers.insert(NATS_MESSAGE_ID, unique_id);
+        if headers.get(NATS_MESSAGE_ID).is_none() {
+            headers.insert(NATS_MESSAGE_ID, unique_id);
+        }
         Self {
             destination: destination.clone(),
             message_id: message.headers().message_id.clone(),
             subject: endpoint.subjects.of(destination).into(),
             headers,
-            payload: encoded.payload,
+            payload: plain::payload(message.body()),
             is_delayed: false,
+            fallback_headers: None,
+            wildcard: None,
         }
     }
 
     fn check_size(&self, limit: usize, spare_bytes: usize) -> Result<(), ProviderError> {
         let lines = entries(&self.headers).map(|(name, value)| name.len() + value.len() + ": \r\n".len());
-        let header_bytes = "NATS/1.0\r\n\r\n".len() + lines.sum::<usize>() + spare_bytes;
+        let frame = if self.headers.is_empty() { "" } else { "NATS/1.0\r\n\r\n" };
+        let header_bytes = frame.len() + lines.sum::<usize>() + spare_bytes;
         let bytes = header_bytes + self.payload.len();
         let excess = if header_bytes > MAX_HEADER_BYTES {
             format!("{header_bytes} bytes of headers, but JetStream allows {MAX_HEADER_BYTES}")
@@ -138,6 +184,54 @@ impl Record {
         };
         Err(rejected(format!("the message to {} has {excess}", self.destination)))
     }
+}
+
+fn encode_headers(message: &Message) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in plain::encode(message).headers {
+        match name {
+            // A listener that forwards the message must not delay it again.
+            _ if name == DELAY => {}
+            Cow::Borrowed(name) => headers.insert(HeaderName::from_static(name), value),
+            Cow::Owned(name) => headers.insert(name, value),
+        }
+    }
+    headers
+}
+
+/// Returns the headers for a message that has [kept its native record](Message::keep_native_record).
+fn kept_headers(destination: &Destination, message: &Message) -> Option<HeaderMap> {
+    let mut raw = text_headers(message.native_record()?)?;
+    raw.retain(|(name, _)| ![REPLY_SUBJECT, plain::DESTINATION].contains(name));
+    let original =
+        plain::decode(destination.clone(), application_headers(&raw), &plain::payload(message.body()));
+    let mut amendment = plain::amend(application_headers(&raw), &original, message);
+    amendment.added.retain(|(name, _)| name != DELAY && name != plain::DESTINATION);
+    let mut headers = amended(&raw, amendment);
+    headers.insert(plain::DESTINATION, destination.name());
+    Some(headers)
+}
+
+/// Returns the headers of `record`, unless it comes from another broker and has one that NATS cannot represent.
+fn text_headers(record: &NativeRecord) -> Option<Vec<(&str, &str)>> {
+    let headers = record.headers().map(|(name, value)| {
+        let value = str::from_utf8(value?).ok()?;
+        (name.parse::<HeaderName>().is_ok() && !value.contains('\n')).then_some((name, value))
+    });
+    headers.collect()
+}
+
+fn amended(raw: &[(&str, &str)], Amendment { removed, added }: Amendment) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for &(name, value) in raw {
+        if !name.starts_with(SERVER_HEADER_PREFIX) && !removed.iter().any(|other| other == name) {
+            headers.append(name, value);
+        }
+    }
+    for (name, value) in added {
+        headers.append(&*name, value);
+    }
+    headers
 }
 
 /// Returns the time of the delivery, or `None` if it is immediate.
@@ -153,20 +247,30 @@ fn due_time(message: &Message) -> Result<Option<jiff::Timestamp>, ProviderError>
     if due <= now {
         return Ok(None);
     }
-    let millis = i64::try_from(due.0).unwrap_or(i64::MAX);
+    server_time(due).map(Some)
+}
+
+/// Converts a time that the server must be able to represent.
+pub(crate) fn server_time(time: Timestamp) -> Result<jiff::Timestamp, ProviderError> {
+    let millis = i64::try_from(time.0).unwrap_or(i64::MAX);
     match jiff::Timestamp::from_millisecond(millis) {
-        Ok(time) if millis <= MAX_DUE_MILLIS => Ok(Some(time)),
-        _ => Err(rejected("the delivery time is after the year 2261")),
+        Ok(time) if millis <= MAX_DUE_MILLIS => Ok(time),
+        _ => Err(rejected("NATS cannot represent a time after the year 2261")),
     }
 }
 
 pub(crate) fn decode(destination: Destination, headers: &HeaderMap, payload: &[u8]) -> Message {
-    let headers = application_headers(headers).map(|(name, value)| (name, value.as_bytes()));
-    plain::decode(destination, headers, payload)
+    let headers = entries(headers).filter(|(name, _)| is_for_application(name));
+    plain::decode(destination, headers.map(|(name, value)| (name, value.as_bytes())), payload)
 }
 
-fn application_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
-    entries(headers).filter(|(name, _)| !name.starts_with(SERVER_HEADER_PREFIX) && *name != REPLY_SUBJECT)
+fn application_headers<'a>(raw: &[(&'a str, &'a str)]) -> impl Iterator<Item = (&'a str, &'a [u8])> {
+    raw.iter().filter(|(name, _)| is_for_application(name)).map(|&(name, value)| (name, value.as_bytes()))
+}
+
+fn is_for_application(name: &str) -> bool {
+    !name.strip_prefix(SAVED_HEADER_PREFIX).unwrap_or(name).starts_with(SERVER_HEADER_PREFIX)
+        && name != REPLY_SUBJECT
 }
 
 fn entries(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> {
@@ -183,7 +287,7 @@ pub(crate) struct Metadata {
     pub(crate) deliveries: u32,
     /// The position in the stream.
     pub(crate) sequence: u64,
-    stored_at_nanos: u64,
+    pub(crate) stored_at_nanos: u64,
 }
 
 impl Metadata {
@@ -202,8 +306,15 @@ impl Metadata {
         })
     }
 
-    /// Gives another client's message a timestamp and an id, which are the same in each delivery.
-    pub(crate) fn complete(&self, message: &mut Message, stream: &str) {
+    /// Gives a message its native record. Another client's message also gets a timestamp and an id, which are the same in
+    /// each delivery.
+    pub(crate) fn complete(&self, message: &mut Message, stream: &str, subject: &str, raw: &HeaderMap) {
+        let stored_at = Timestamp(self.stored_at_nanos / 1_000_000);
+        let mut record = NativeRecord::new(subject.into(), None, self.sequence, Some(stored_at), None);
+        for (name, value) in entries(raw) {
+            record.push_header(name, Some(value.as_bytes()));
+        }
+        message.set_native_record(record);
         let headers = message.headers_mut();
         if headers.message_id.is_none() {
             // The sequence starts again if the stream is recreated, so it does not suffice for an inbox.
@@ -211,7 +322,7 @@ impl Metadata {
             headers.message_id = Some(MessageId { producer, sequence: self.sequence });
         }
         if headers.timestamp == Timestamp(0) {
-            headers.timestamp = Timestamp(self.stored_at_nanos / 1_000_000);
+            headers.timestamp = stored_at;
         }
     }
 }

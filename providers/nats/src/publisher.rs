@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::publish::PublishAck;
 use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
@@ -12,9 +13,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::connection::{Connection, RETRY_DELAY, Reply};
-use crate::error::Failure;
+use crate::error::{Failure, rejected};
 use crate::message::Record;
-use crate::{names, streams};
+use crate::streams;
 
 /// The number of destinations at which the publisher forgets their streams.
 const MAX_CHECKED: usize = 10_000;
@@ -44,7 +45,7 @@ impl Publisher {
         }
         let mut first_reply = Some(self.send(&records[0]).await?);
         Ok(Box::pin(async move {
-            for record in records {
+            for mut record in records {
                 // If a transaction's records were in flight together, they could overtake one that must be repeated.
                 let reply = match first_reply.take() {
                     Some(reply) => reply,
@@ -53,7 +54,7 @@ impl Publisher {
                 let confirmed = if record.destination.is_temporary() {
                     self.confirm_forwarded(&record, reply, is_transaction).await
                 } else {
-                    timeout_at(deadline, self.confirm_stored(&record, reply))
+                    timeout_at(deadline, self.confirm_stored(&mut record, reply))
                         .await
                         .unwrap_or(Err(Failure::TimedOut))
                 };
@@ -68,7 +69,8 @@ impl Publisher {
         let destination = &record.destination;
         if record.is_delayed {
             let stream = Box::pin(self.stream_for_delays(destination)).await?;
-            record.subject = names::delayed(&stream, &self.connection.unique_id()).into();
+            record.subject =
+                self.connection.endpoint.subjects.delayed(&stream, &self.connection.unique_id()).into();
             return Ok(());
         }
         if destination.is_temporary() || self.checked.lock().contains_key(destination) {
@@ -77,9 +79,7 @@ impl Publisher {
         // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
         let subject = record.subject.as_str();
         match Box::pin(streams::find(&self.connection, subject)).await {
-            Ok(found) if found.is_empty() => {
-                Box::pin(streams::declare(&self.connection, destination)).await?;
-            }
+            Ok(found) if found.is_empty() => Box::pin(self.declare(record)).await?,
             Err(failure) if !failure.is_denied() => return Err(failure),
             _ => {}
         }
@@ -89,6 +89,17 @@ impl Publisher {
         }
         checked.insert(destination.clone(), Instant::now());
         Ok(())
+    }
+
+    async fn declare(&self, record: &Record) -> Result<(), Failure> {
+        // This fails if other streams already store a part of the wildcard.
+        if let Some(wildcard) = &record.wildcard
+            && let Err(failure) = streams::declare(&self.connection, wildcard).await
+            && failure.is_transient()
+        {
+            return Err(failure);
+        }
+        streams::declare(&self.connection, &record.destination).await.map(drop)
     }
 
     async fn stream_for_delays(&self, destination: &Destination) -> Result<String, Failure> {
@@ -106,17 +117,26 @@ impl Publisher {
     }
 
     /// Waits until the stream has stored the record. The caller limits the time.
-    async fn confirm_stored(&self, record: &Record, mut reply: Reply) -> Result<(), Failure> {
+    async fn confirm_stored(&self, record: &mut Record, mut reply: Reply) -> Result<(), Failure> {
         loop {
             let next_attempt = reply.sent_at + RETRY_DELAY;
             match reply.parse::<PublishAck>().await {
                 Ok(_) => return Ok(()),
                 Err(failure) if failure.is_transient() => sleep_until(next_attempt).await,
+                Err(failure) if failure.has_code(&[ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM]) => {
+                    if !record.shrink() {
+                        return Err(rejected(format!(
+                            "{}: {failure}; see the stream's `max_msg_size`",
+                            record.destination
+                        ))
+                        .into());
+                    }
+                }
                 Err(failure) => return Err(failure),
             }
             // A deleted stream looks like one without a leader.
             if self.claim_recheck(&record.destination)
-                && let Err(failure) = Box::pin(streams::declare(&self.connection, &record.destination)).await
+                && let Err(failure) = Box::pin(self.declare(record)).await
                 && !failure.is_transient()
                 && !failure.is_denied()
             {

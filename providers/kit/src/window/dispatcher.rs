@@ -288,9 +288,7 @@ impl<T> Window<T> {
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle
                     } else {
-                        consumer.policy.non_blocking
-                            && !has_key
-                            && matches!(outcome, FailureOutcome::Counted(_))
+                        !has_key && matches!(outcome, FailureOutcome::Counted(_))
                     };
                     if consumer.policy.blocks_consumer(cause.kind, has_key) {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));

@@ -72,8 +72,11 @@ impl Connection {
         let (inbox, counter, replies) = (client.new_inbox(), AtomicU64::new(0), Replies::default());
         let connection = Arc::new(Self { endpoint, context, client, inbox, counter, replies });
         let inbox = connection.subscribe(format!("{}.*", connection.inbox)).await?;
+        // The server reports a refused subscription only now, and the echo must exist by then to be told.
+        let echo = connection.send_echo().await?;
         connection.context.spawn(connection.replies.clone().dispatch(inbox));
         connection.context.spawn(Arc::clone(&connection).watch(events));
+        wait_for_echo(echo).await.map_err(|failure| connection.error("cannot receive replies", failure))?;
         Ok(connection)
     }
 
@@ -100,17 +103,26 @@ impl Connection {
 
     fn on_server_error(&self, text: &str) {
         let subject = text.split('"').nth(1).unwrap_or_default();
-        // No caller waits for the result of these operations, but nothing can be consumed without them.
-        let is_fatal = text.starts_with("Permissions Violation for Subscription")
-            || subject.starts_with("$JS.ACK.")
-            || subject.starts_with("$JS.API.CONSUMER.MSG.NEXT.");
-        if is_fatal {
+        if text.starts_with("Permissions Violation for Subscription") {
+            self.replies.deny_subscription(subject);
             self.context.fail(text);
         } else if text.starts_with("Permissions Violation for Publish") {
-            self.replies.deny(subject);
+            // No caller waits for the result of an ack or a pull, but nothing can be consumed without them.
+            let is_vital = subject.starts_with("$JS.ACK.") || subject.contains(".API.CONSUMER.MSG.NEXT.");
+            if !self.deny(subject) && is_vital {
+                self.context.fail(text);
+            }
         } else {
             tracing::warn!(error = text, "NATS reported an error");
         }
+    }
+
+    /// Fails the requests that the server has refused for lack of the permission for `subject`, if there are any.
+    fn deny(&self, subject: &str) -> bool {
+        // A server removes its own domain from a subject before it checks the permissions.
+        let in_domain =
+            subject.strip_prefix("$JS.API.").map(|operation| self.endpoint.api_subject(operation));
+        self.replies.deny(in_domain.as_deref().unwrap_or(subject), subject)
     }
 
     /// Returns a number that this connection has not used before.
@@ -120,7 +132,7 @@ impl Connection {
 
     /// Returns a segment of a subject that no connection has used before.
     pub(crate) fn unique_id(&self) -> String {
-        format!("{}-{}", self.inbox.trim_start_matches("_INBOX."), self.next_number())
+        format!("{}-{}", self.inbox.rsplit('.').next().unwrap_or_default(), self.next_number())
     }
 
     /// Returns whether `subject` is the reply subject of one of this connection's requests.
@@ -159,14 +171,15 @@ impl Connection {
 
     /// Waits until the server has processed what was sent so far. `Client::flush` only writes to the socket.
     pub(crate) async fn round_trip(&self) -> Result<(), Failure> {
+        wait_for_echo(self.send_echo().await?).await
+    }
+
+    async fn send_echo(&self) -> Result<Reply, ProviderError> {
         let number = self.next_number();
         let subject = Subject::from(format!("{}.{number}", self.inbox));
         let echo = self.replies.register(number, subject.clone());
         self.notify(subject, Bytes::new()).await?;
-        match echo.wait().await {
-            Err(failure) if !failure.is_denied() => Err(failure),
-            _ => Ok(()),
-        }
+        Ok(echo)
     }
 
     /// Calls an operation of the JetStream API, such as `STREAM.NAMES`, which must be safe to repeat.
@@ -175,32 +188,49 @@ impl Connection {
         operation: &str,
         body: Option<serde_json::Value>,
     ) -> Result<T, Failure> {
-        let subject = Subject::from(format!("$JS.API.{operation}"));
+        let subject = Subject::from(self.endpoint.api_subject(operation));
         let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
         let deadline = Instant::now() + API_TIMEOUT;
         loop {
             let reply = self.request(subject.clone(), HeaderMap::new(), body.clone()).await?;
             match reply.parse::<T>().await {
-                Err(Failure::NoResponders) if !self.client.server_info().jetstream => {
-                    return Err(self
-                        .endpoint
-                        .unreachable("JetStream is not enabled; start NATS with `-js`")
-                        .into());
+                Err(Failure::NoResponders) if self.endpoint.domain.is_none() && !self.has_jetstream() => {
+                    let reason = "JetStream is not enabled; start NATS with `-js`, or set `nats.domain` on a leaf node";
+                    return Err(self.endpoint.unreachable(reason).into());
                 }
                 Err(failure) if failure.is_transient() && Instant::now() < deadline => {}
+                Err(Failure::NoResponders) if self.endpoint.domain.is_some() => {
+                    let reason = format!(
+                        "nothing answers on `{subject}`; check `nats.domain` and the leaf node's link"
+                    );
+                    return Err(self.endpoint.unreachable(reason).into());
+                }
                 result => return result,
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
+    fn has_jetstream(&self) -> bool {
+        self.client.server_info().jetstream
+    }
+
     /// Converts the failure of an operation on `object`.
     pub(crate) fn error(&self, object: impl Display, failure: Failure) -> ProviderError {
         match failure {
             Failure::Other(error) => error,
+            Failure::CannotSubscribe(_) => ProviderError::Security { reason: failure.to_string() },
             _ if failure.is_transient() => self.endpoint.unreachable(format!("{object}: {failure}")),
             _ => rejected(format!("{object}: {failure}")),
         }
+    }
+}
+
+/// A refusal of the echo shows as well as the echo itself that the server has come so far.
+async fn wait_for_echo(echo: Reply) -> Result<(), Failure> {
+    match echo.wait().await {
+        Err(failure) if !failure.is_denied() => Err(failure),
+        _ => Ok(()),
     }
 }
 
@@ -210,6 +240,7 @@ async fn client_options(
 ) -> Result<async_nats::ConnectOptions, ProviderError> {
     let mut client = async_nats::ConnectOptions::new()
         .name(format!("Corriere {}", options.client_id.as_deref().unwrap_or(options.connection.as_str())))
+        .custom_inbox_prefix(endpoint.subjects.inbox_prefix())
         .ping_interval(PING_INTERVAL)
         .max_reconnects(MAX_RECONNECTS)
         .reconnect_delay_callback(|attempt| if attempt > 1 { RETRY_DELAY } else { Duration::ZERO });

@@ -10,14 +10,13 @@ use std::time::Duration;
 use async_nats::jetstream::response::Response;
 use async_nats::{Message, StatusCode, Subject, Subscriber};
 use bytes::Bytes;
-use corriere_core::provider::ProviderError;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{Failure, rejected};
+use crate::error::{Failure, may_not_publish, rejected};
 
 /// The time after which a request counts as lost. NATS drops requests silently when a server fails.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,11 +48,20 @@ impl Replies {
         }
     }
 
-    /// Fails the requests to a subject that the user may not publish to.
-    pub(super) fn deny(&self, subject: &str) {
+    /// Fails the requests to `subject`, and returns whether there were any. The user lacks the `permission`.
+    pub(super) fn deny(&self, subject: &str, permission: &str) -> bool {
+        let mut has_found = false;
         for (_, request) in self.0.lock().extract_if(|_, request| request.subject.as_str() == subject) {
-            let reason = format!("the NATS user may not publish to `{subject}`");
-            _ = request.sender.send(Err(ProviderError::Security { reason }.into()));
+            _ = request.sender.send(Err(may_not_publish(permission).into()));
+            has_found = true;
+        }
+        has_found
+    }
+
+    /// Fails all requests, because the user may not subscribe to `subject`.
+    pub(super) fn deny_subscription(&self, subject: &str) {
+        for (_, request) in self.0.lock().drain() {
+            _ = request.sender.send(Err(Failure::CannotSubscribe(subject.to_owned())));
         }
     }
 }
@@ -84,7 +92,11 @@ impl Reply {
         match serde_json::from_slice::<Response<T>>(&self.wait().await?) {
             Ok(Response::Ok(value)) => Ok(value),
             Ok(Response::Err { error }) => Err(Failure::JetStream(error)),
-            Err(error) => Err(rejected(format!("the reply is not a response of JetStream: {error}")).into()),
+            Err(error) => {
+                let reason =
+                    format!("the reply is not JetStream's, so a core NATS service has answered ({error})");
+                Err(rejected(reason).into())
+            }
         }
     }
 

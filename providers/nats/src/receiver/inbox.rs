@@ -5,15 +5,17 @@ use std::future::{pending, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
 
-use async_nats::{HeaderMap, Subject, Subscriber};
+use async_nats::connection::State;
+use async_nats::{Subject, Subscriber};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId};
-use corriere_provider_kit::{Incoming, Window};
+use corriere_provider_kit::{Health, Incoming, Window};
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::task::coop::unconstrained;
 
 use super::Tag;
+use super::monitor::CHECK_INTERVAL;
 use crate::connection::Connection;
 use crate::message;
 
@@ -41,6 +43,16 @@ impl Inbox {
         };
         inbox.round_trip().await?;
         Ok(Arc::new(inbox))
+    }
+
+    /// An inbox receives as long as its connection answers pings.
+    pub(super) async fn report_health(self: Arc<Self>, health: Health) {
+        loop {
+            if self.connection.client.connection_state() == State::Connected {
+                health.confirm();
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 
     pub(super) async fn receive(&self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
@@ -89,12 +101,7 @@ impl Inbox {
             producer: format!("ID:NATS:{}", self.connection.unique_id()).into(),
             sequence: 1,
         });
-        let tag = Tag {
-            ack_subject: Subject::from_static(""),
-            sequence: 0,
-            requeues: 0,
-            headers: HeaderMap::new(),
-        };
+        let tag = Tag { ack_subject: Subject::from_static(""), sequence: 0, requeues: 0, original: None };
         Ok(Incoming::new(tag, message))
     }
 

@@ -2,18 +2,22 @@
 
 mod crashes;
 mod inbox;
+mod monitor;
 mod pull;
+mod unreadable;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{HeaderMap, Subject};
+use async_nats::Subject;
 use async_trait::async_trait;
 use corriere_core::provider::ProviderError;
-use corriere_provider_kit::{Incoming, Receiver, Window};
+use corriere_provider_kit::{Incoming, Receiver, Subscription, Window};
+use tokio::task::JoinSet;
 
 pub(crate) use self::inbox::Inbox;
 pub(crate) use self::pull::PullReceiver;
+use crate::message::Original;
 
 /// What is needed to settle a message of a stream. For a message of an inbox, the fields are empty.
 pub(crate) struct Tag {
@@ -22,44 +26,57 @@ pub(crate) struct Tag {
     sequence: u64,
     /// The number of earlier deliveries.
     requeues: u32,
-    /// The headers as they were received.
-    pub(crate) headers: HeaderMap,
+    pub(crate) original: Option<Original>,
 }
 
 pub(crate) enum NatsReceiver {
     Pull(Box<PullReceiver>),
-    Inbox(Arc<Inbox>),
+    Inbox {
+        inbox: Arc<Inbox>,
+        /// The task that reports the health, until it is dropped.
+        _monitor: JoinSet<()>,
+    },
+}
+
+impl NatsReceiver {
+    pub(crate) fn of_inbox(inbox: Arc<Inbox>, subscription: &Subscription) -> Self {
+        let mut monitor = JoinSet::new();
+        monitor.spawn(Arc::clone(&inbox).report_health(subscription.health.clone()));
+        Self::Inbox { inbox, _monitor: monitor }
+    }
 }
 
 #[async_trait]
 impl Receiver for NatsReceiver {
     type Tag = Tag;
 
+    const CONFIRMS_HEALTH: bool = true;
+
     async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.receive(window).await,
-            Self::Inbox(inbox) => inbox.receive(window).await,
+            Self::Inbox { inbox, .. } => inbox.receive(window).await,
         }
     }
 
     async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.drain(window).await,
-            Self::Inbox(inbox) => inbox.drain(window).await,
+            Self::Inbox { inbox, .. } => inbox.drain(window).await,
         }
     }
 
     async fn acknowledge(&mut self, tags: Vec<Tag>, _: &mut Window<Tag>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.acknowledge(tags).await,
-            Self::Inbox(_) => Ok(()),
+            Self::Inbox { .. } => Ok(()),
         }
     }
 
     async fn acknowledge_durably(&mut self, tag: Tag, _: &mut Window<Tag>) -> Result<bool, ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.acknowledge_durably(tag).await,
-            Self::Inbox(_) => Ok(true),
+            Self::Inbox { .. } => Ok(true),
         }
     }
 
@@ -70,7 +87,7 @@ impl Receiver for NatsReceiver {
     ) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.release(messages).await?,
-            Self::Inbox(inbox) => inbox.release(messages),
+            Self::Inbox { inbox, .. } => inbox.release(messages),
         }
         Ok(())
     }
@@ -78,7 +95,7 @@ impl Receiver for NatsReceiver {
     async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.adjust(window).await,
-            Self::Inbox(_) => Ok(()),
+            Self::Inbox { .. } => Ok(()),
         }
     }
 
@@ -96,21 +113,21 @@ impl Receiver for NatsReceiver {
     fn extend_interval(&self) -> Option<Duration> {
         match self {
             Self::Pull(receiver) => Some(receiver.extend_interval()),
-            Self::Inbox(_) => None,
+            Self::Inbox { .. } => None,
         }
     }
 
     async fn extend(&mut self, tags: Vec<&Tag>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.extend(tags).await,
-            Self::Inbox(_) => Ok(()),
+            Self::Inbox { .. } => Ok(()),
         }
     }
 
     async fn close(&mut self, unsettled: Vec<Incoming<Tag>>) -> Result<(), ProviderError> {
         match self {
             Self::Pull(receiver) => receiver.close(unsettled).await?,
-            Self::Inbox(inbox) => inbox.release(unsettled),
+            Self::Inbox { inbox, .. } => inbox.release(unsettled),
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use async_nats::jetstream::AckKind;
 use async_nats::jetstream::consumer::Config;
 use async_nats::jetstream::consumer::pull::BatchConfig;
 use async_nats::{HeaderMap, StatusCode, Subject, Subscriber};
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{Cause, ProviderError};
 use corriere_provider_kit::{Incoming, Subscription, Window};
 use futures_util::{FutureExt, StreamExt};
 use serde_json::json;
@@ -17,10 +17,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Tag;
 use super::crashes::CrashCounts;
+use super::monitor::Monitor;
+use super::unreadable::{Search, Unreadable};
 use crate::connection::{Connection, RETRY_DELAY, request_number};
-use crate::consumers::{Consumer, INACTIVE_THRESHOLD};
+use crate::consumers::{self, Consumer, INACTIVE_THRESHOLD};
 use crate::error::rejected;
-use crate::message::{self, Metadata};
+use crate::message::{self, Metadata, Original};
 
 /// The time for which a pull waits for messages on the server.
 const PREFETCH_EXPIRY: Duration = Duration::from_millis(500);
@@ -28,6 +30,8 @@ const PREFETCH_EXPIRY: Duration = Duration::from_millis(500);
 const RECEIVE_EXPIRY: Duration = Duration::from_millis(100);
 /// The silence after which a pull counts as lost.
 const PULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same if the connection has been replaced meanwhile. The pull has then expired on the server.
+const INTERRUPTED_PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limits of one pull, which stay below the buffers of `async-nats` and of the server.
 const MAX_PULL_MESSAGES: usize = 10_000;
 const MAX_PULL_BYTES: usize = 8 * 1024 * 1024;
@@ -41,7 +45,12 @@ const SUSPECT_REQUEUES: u32 = 10;
 pub(crate) struct PullReceiver {
     consumer: Consumer,
     config: Config,
-    crashes: CrashCounts,
+    /// `None` for a [foreign](consumers::is_foreign) consumer.
+    crashes: Option<CrashCounts>,
+    /// Whether messages that were lost on their way are taken back before `ack_wait` ends.
+    reclaims: bool,
+    monitor: Monitor,
+    search: Search,
     subscription: Subscription,
     pull_subject: Subject,
     /// The prefix of the pulls' reply subjects.
@@ -58,14 +67,31 @@ pub(crate) struct PullReceiver {
 /// The latest request for messages.
 struct Pull {
     number: u64,
+    request: BatchConfig,
     /// The number of messages that can still arrive. The pull has ended if this is 0.
     remaining: usize,
     /// The time at which the receiver stops waiting for them.
     deadline: Instant,
+    /// The time at which it does so if the connection has been replaced.
+    check_at: Instant,
     /// The connection's epoch at the start. A message that arrives in a later one could overtake a lost one.
     epoch: u64,
     /// Whether messages may have been lost on their way.
     is_broken: bool,
+}
+
+impl Pull {
+    fn new(number: u64, request: BatchConfig, epoch: u64) -> Self {
+        let now = Instant::now();
+        let (deadline, check_at) = (now + PULL_TIMEOUT, now + INTERRUPTED_PULL_TIMEOUT);
+        Self { number, remaining: request.batch, request, deadline, check_at, epoch, is_broken: false }
+    }
+
+    fn count_message(&mut self) {
+        let now = Instant::now();
+        self.remaining = self.remaining.saturating_sub(1);
+        (self.deadline, self.check_at) = (now + PULL_TIMEOUT, now + INTERRUPTED_PULL_TIMEOUT);
+    }
 }
 
 impl PullReceiver {
@@ -78,36 +104,77 @@ impl PullReceiver {
             declared.map_err(|failure| connection.error(&subscription.destination, failure))?;
         let inbox = connection.client.new_inbox();
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
+        let is_foreign = consumers::is_foreign(&config, subscription);
         let mut receiver = Self {
-            pull_subject: format!("$JS.API.{}", consumer.operation("MSG.NEXT")).into(),
-            crashes: CrashCounts::new(consumer.clone(), &config),
+            pull_subject: consumer.pull_subject(),
+            crashes: (!is_foreign).then(|| CrashCounts::new(consumer.clone(), &config)),
+            // A non-blocking subscription has no order to keep, and its retries would lose their delays.
+            reclaims: !is_foreign && !subscription.is_non_blocking,
+            monitor: Monitor::default(),
+            search: Search::default(),
             consumer,
             config,
             subscription: subscription.clone(),
             inbox,
             deliveries,
-            pull: Pull { number: 0, remaining: 0, deadline: Instant::now(), epoch: 0, is_broken: false },
+            pull: Pull::new(0, BatchConfig::default(), 0),
             held: HashSet::new(),
             unconfirmed_ack: None,
             tasks: JoinSet::new(),
         };
         // As long as nobody attends, NATS reports that at once.
         receiver.reclaim().await;
-        receiver.tasks = receiver.consumer.attend(subscription).await?;
+        if !is_foreign && !subscription.is_private() {
+            receiver.tasks.spawn(receiver.consumer.attend().await?);
+        }
+        receiver.tasks.spawn(receiver.monitor.clone().run(receiver.consumer.clone(), subscription.clone()));
         Ok(receiver)
     }
 
     async fn reclaim(&self) {
-        // Such a subscription has no order to keep, and its retries would lose their delays.
-        if self.subscription.is_non_blocking {
-            return;
-        }
-        if let Err(failure) = Box::pin(self.consumer.reclaim(&self.held)).await {
+        if self.reclaims
+            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.held)).await
+        {
             tracing::warn!(
                 consumer = self.consumer.name,
                 %failure,
                 "cannot reclaim unacknowledged messages; NATS redelivers them after `ack_wait`"
             );
+        }
+    }
+
+    /// Dead-letters the messages that may have broken the connection, because they would break the next one too.
+    async fn remove_unreadable(&mut self, window: &mut Window<Tag>) {
+        // The monitor deals with a consumer that does not answer.
+        let Ok(Some(info)) = self.consumer.info().await else { return };
+        if info.num_ack_pending <= self.held.len() {
+            return;
+        }
+        let mut found = Vec::new();
+        if let Err(failure) = self.search.run(&self.consumer, &info, &self.held, &mut found).await {
+            let reason = format!(
+                "the connection broke while {} was delivering the sequences {} to {}, which cannot be searched for a \
+                 message with malformed headers: {failure}",
+                self.consumer,
+                info.ack_floor.stream_sequence + 1,
+                info.delivered.stream_sequence,
+            );
+            tracing::warn!("{reason}");
+            self.monitor.suspect_messages(&info, reason);
+        }
+        for Unreadable { subject, sequence, stored_at_nanos, headers, encoded_headers, payload } in found {
+            let cause = format!(
+                "sequence {sequence} of stream `{}` has a subject or headers that are not well-formed UTF-8",
+                self.consumer.stream
+            );
+            let metadata = Metadata { deliveries: 1, sequence, stored_at_nanos };
+            let mut incoming =
+                self.incoming(&subject, self.consumer.ack_subject(sequence), &metadata, &headers, &payload);
+            if let Some(original) = &mut incoming.tag.original {
+                original.encoded_headers = Some(encoded_headers);
+            }
+            self.held.insert(sequence);
+            window.dead_letter(incoming, Cause::failure(cause));
         }
     }
 
@@ -124,18 +191,20 @@ impl PullReceiver {
     }
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        let suspect = window.running_suspect().map(|tag| tag.sequence);
-        self.crashes.set_running(suspect).await;
+        if let Some(crashes) = &mut self.crashes {
+            crashes.set_running(window.running_suspect().map(|tag| tag.sequence)).await;
+        }
         if self.pull.remaining > 0 {
             return Ok(());
         }
+        self.monitor.set_pull_lost(self.pull.is_broken && window.has_demand());
         if window.has_demand() {
             let expiry = if window.prefetch() == 0 { RECEIVE_EXPIRY } else { PREFETCH_EXPIRY };
             let request = self.batch(window.room(), Some(expiry));
-            self.start_pull(request).await?;
+            self.start_pull(request, window).await?;
         } else if self.keep_alive_time().is_some_and(|time| time <= Instant::now()) {
             // No message fits into one byte, so this only keeps NATS from deleting an idle subscription.
-            self.start_pull(BatchConfig { max_bytes: 1, ..self.batch(1, None) }).await?;
+            self.start_pull(BatchConfig { max_bytes: 1, ..self.batch(1, None) }, window).await?;
         }
         Ok(())
     }
@@ -146,7 +215,7 @@ impl PullReceiver {
         }
         while window.has_demand() {
             let request = self.batch(window.room(), None);
-            self.start_pull(request).await?;
+            self.start_pull(request, window).await?;
             let messages = self.finish_pull().await?;
             if messages.is_empty() {
                 break;
@@ -173,7 +242,9 @@ impl PullReceiver {
     pub(super) async fn acknowledge_durably(&mut self, tag: Tag) -> Result<bool, ProviderError> {
         self.held.remove(&tag.sequence);
         let is_confirmed = self.settle_and_wait(tag.ack_subject, AckKind::Ack).await?;
-        self.crashes.forget(tag.sequence).await;
+        if let Some(crashes) = &mut self.crashes {
+            crashes.forget(tag.sequence).await;
+        }
         Ok(is_confirmed)
     }
 
@@ -214,7 +285,9 @@ impl PullReceiver {
             self.tasks.shutdown().await;
             self.consumer.delete().await
         } else {
-            self.crashes.set_running(None).await;
+            if let Some(crashes) = &mut self.crashes {
+                crashes.set_running(None).await;
+            }
             self.release(unsettled).await?;
             if let Some(subject) = self.unconfirmed_ack.take() {
                 self.settle_and_wait(subject, AckKind::Ack).await?;
@@ -265,22 +338,28 @@ impl PullReceiver {
         }
     }
 
-    async fn start_pull(&mut self, request: BatchConfig) -> Result<(), ProviderError> {
+    async fn start_pull(
+        &mut self,
+        request: BatchConfig,
+        window: &mut Window<Tag>,
+    ) -> Result<(), ProviderError> {
         if self.pull.is_broken {
+            if self.is_interrupted() {
+                Box::pin(self.remove_unreadable(window)).await;
+            }
             self.reclaim().await;
         }
         let number = self.pull.number + 1;
-        self.pull = Pull {
-            number,
-            remaining: request.batch,
-            deadline: Instant::now() + PULL_TIMEOUT,
-            epoch: self.consumer.connection.epoch(),
-            is_broken: false,
-        };
         let (reply_to, body) = (format!("{}.{number}", self.inbox), json!(request).to_string());
+        self.pull = Pull::new(number, request, self.consumer.connection.epoch());
         let client = &self.consumer.connection.client;
         let sent = client.publish_with_reply(self.pull_subject.clone(), reply_to, body.into()).await;
         sent.map_err(|_| ProviderError::ConnectionLost)
+    }
+
+    /// Returns whether the connection has been replaced since the pull began.
+    fn is_interrupted(&self) -> bool {
+        self.pull.epoch != self.consumer.connection.epoch()
     }
 
     /// Waits for the end of the pull, and returns its remaining messages.
@@ -297,22 +376,33 @@ impl PullReceiver {
         if self.config.inactive_threshold.is_zero() {
             return None;
         }
-        Some(self.pull.deadline + INACTIVE_THRESHOLD / 6)
+        Some(self.pull.check_at + self.config.inactive_threshold.min(INACTIVE_THRESHOLD) / 6)
     }
 
     /// Waits for one reply, or until a new pull may be due. This method is cancel safe.
     async fn next(&mut self) -> Result<Option<Incoming<Tag>>, ProviderError> {
         let deadline = if self.pull.remaining > 0 {
-            self.pull.deadline
+            self.pull.deadline.min(self.pull.check_at)
         } else {
             self.keep_alive_time().unwrap_or_else(|| Instant::now() + INACTIVE_THRESHOLD)
         };
         let Ok(reply) = timeout_at(deadline, self.deliveries.next()).await else {
-            self.pull.is_broken |= self.pull.remaining > 0;
-            self.pull.remaining = 0;
+            self.on_silence();
             return Ok(None);
         };
         self.on_reply(reply.ok_or(ProviderError::ConnectionLost)?)
+    }
+
+    fn on_silence(&mut self) {
+        if self.pull.remaining == 0 {
+            return;
+        }
+        let now = Instant::now();
+        if now >= self.pull.deadline || self.is_interrupted() {
+            (self.pull.remaining, self.pull.is_broken) = (0, true);
+        } else {
+            self.pull.check_at = now + INTERRUPTED_PULL_TIMEOUT;
+        }
     }
 
     fn on_reply(&mut self, reply: async_nats::Message) -> Result<Option<Incoming<Tag>>, ProviderError> {
@@ -322,9 +412,8 @@ impl PullReceiver {
         };
         let metadata = Metadata::parse(&ack_subject)
             .ok_or_else(|| rejected(format!("invalid acknowledgement subject `{ack_subject}`")))?;
-        self.pull.remaining = self.pull.remaining.saturating_sub(1);
-        self.pull.deadline = Instant::now() + PULL_TIMEOUT;
-        if self.pull.epoch != self.consumer.connection.epoch() {
+        self.pull.count_message();
+        if self.is_interrupted() {
             self.pull.is_broken = true;
             return Ok(None);
         }
@@ -332,35 +421,51 @@ impl PullReceiver {
         if !self.held.insert(metadata.sequence) {
             return Ok(None);
         }
-        let destination = if self.subscription.destination.is_wildcard() {
-            self.consumer.connection.endpoint.subjects.topic(&reply.subject)
-        } else {
-            self.subscription.destination.clone()
-        };
         let headers = reply.headers.unwrap_or_default();
-        let mut message = message::decode(destination, &headers, &reply.payload);
-        metadata.complete(&mut message, &self.consumer.stream);
+        Ok(Some(self.incoming(&reply.subject, ack_subject, &metadata, &headers, &reply.payload)))
+    }
+
+    fn incoming(
+        &self,
+        subject: &str,
+        ack_subject: Subject,
+        metadata: &Metadata,
+        headers: &HeaderMap,
+        payload: &[u8],
+    ) -> Incoming<Tag> {
+        let subscribed = &self.subscription.destination;
+        let destination = self.consumer.connection.endpoint.subjects.destination(subscribed, subject);
+        let mut message = message::decode(destination, headers, payload);
+        metadata.complete(&mut message, &self.consumer.stream, subject, headers);
         let requeues = metadata.deliveries.saturating_sub(1);
-        let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, headers };
+        let wildcard = subscribed.is_wildcard().then(|| subscribed.clone());
+        let tag = Tag { ack_subject, sequence: metadata.sequence, requeues, original: None };
         let mut incoming = Incoming::new(tag, message);
+        incoming.tag.original =
+            Some(Original { message: Arc::clone(&incoming.message), wildcard, encoded_headers: None });
         incoming.requeues = requeues;
-        incoming.crashes = Some(self.crashes.get(metadata.sequence));
-        Ok(Some(incoming))
+        incoming.crashes = self.crashes.as_ref().map(|crashes| crashes.get(metadata.sequence));
+        incoming
     }
 
     fn on_status(&mut self, reply: &async_nats::Message) -> Result<(), ProviderError> {
         if request_number(reply) != Some(self.pull.number) {
             return Ok(());
         }
+        self.pull.is_broken |= self.is_interrupted();
         let description = reply.description.as_deref().unwrap_or_default();
         if description.starts_with("Bad Request") || description.starts_with("Exceeded MaxRequest") {
-            return Err(rejected(format!(
-                "consumer `{}` rejected a pull: {description}",
-                self.consumer.name
-            )));
+            return Err(rejected(format!("{} rejected a pull: {description}", self.consumer)));
         }
+        let BatchConfig { batch, max_bytes, .. } = self.pull.request;
         let unsent = reply.headers.as_ref().and_then(|headers| headers.get("Nats-Pending-Messages"));
         match unsent.and_then(|count| count.as_str().parse::<usize>().ok()) {
+            Some(unsent) if unsent == batch && max_bytes > 1 && description.contains("Exceeds MaxBytes") => {
+                return Err(rejected(format!(
+                    "the next message of {} exceeds its `max_bytes` of {max_bytes}",
+                    self.consumer
+                )));
+            }
             // In a cluster, the status can overtake messages whose delivery is still being replicated.
             Some(unsent) => self.pull.remaining = self.pull.remaining.saturating_sub(unsent),
             None if matches!(reply.status, Some(StatusCode::NOT_FOUND | StatusCode::TIMEOUT)) => {

@@ -1,8 +1,10 @@
 //! Tests slow handlers, delays, size limits and outages.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
+use corriere::prelude::{ListenerDef, ListenerError};
 use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Message, Schedule, SendOptions};
 use futures_util::StreamExt;
@@ -12,7 +14,7 @@ use tokio::task::spawn_blocking;
 
 use crate::server::Nats;
 use crate::support::{
-    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, wait_until,
+    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, start, wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,4 +204,30 @@ async fn expired_message_is_dead_lettered() {
     let consumer = consume(&session, "q").await.unwrap();
     assert_eq!(next_text(&consumer).await, "fresh");
     assert_eq!(next_text(&consume(&session, "DLQ.q").await.unwrap()).await, "stale");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn more_retries_than_a_process_can_hold_do_not_stop_the_healthy_messages() {
+    static HEALTHY: AtomicUsize = AtomicUsize::new(0);
+    async fn call(is_healthy: bool) -> Result<(), ListenerError> {
+        if !is_healthy {
+            return Err(ListenerError::redeliver("the endpoint is down"));
+        }
+        HEALTHY.fetch_add(1, Ordering::SeqCst);
+        Ok(())
+    }
+
+    let nats = Nats::start(1, "");
+    let listener = ListenerDef::new("hooks", call).queue("hooks.*").set("concurrency", "4-4");
+    let app = start(&nats.url(), [listener.set("redelivery.initial_delay", "1h")]).await;
+    let jetstream = native(&nats).await;
+    wait_until(async || jetstream.stream_by_subject("hooks.up").await.is_ok()).await;
+    for (subject, payload, count) in [("hooks.down", "false", 1_200), ("hooks.up", "true", 100)] {
+        for _ in 0..count {
+            jetstream.client().publish(subject, payload.into()).await.unwrap();
+        }
+    }
+    wait_until(async || HEALTHY.load(Ordering::SeqCst) == 100).await;
+    or_timeout(app.stop()).await;
 }

@@ -2,13 +2,16 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
+mod dead_letters;
 mod delivery;
 mod neighbours;
+mod permissions;
 mod security;
 #[allow(dead_code, unreachable_pub, reason = "shared with the workspace's tests")]
 #[path = "../../../../tests/src/nats.rs"]
 mod server;
 mod support;
+mod work_queues;
 
 use corriere_conformance::{Feature, Suite};
 use corriere_nats as _;

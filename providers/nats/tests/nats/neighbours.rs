@@ -1,15 +1,16 @@
 //! Tests the provider together with native clients, and on streams that it did not create.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
-use corriere_core::{Error, Message, Schedule, Value};
+use corriere_core::{Error, Message, Schedule, Value, identity};
 use futures_util::StreamExt;
 
-use crate::server::Nats;
-use crate::support::{assert_fails, connect, consume, native, next, next_text, or_timeout, send};
+use crate::server::{Nats, free_port};
+use crate::support::{assert_fails, connect, consume, native, next, next_text, or_timeout, send, wait_until};
 
 fn shop() -> Config {
     Config { name: "SHOP".to_owned(), subjects: vec!["shop.>".to_owned()], ..Config::default() }
@@ -79,4 +80,80 @@ async fn consumer_that_would_strand_messages_is_rejected() {
     let config = pull::Config { durable_name, max_deliver: 3, ..pull::Config::default() };
     or_timeout(stream.create_consumer(config)).await.unwrap();
     assert_fails(consume(&connect(&nats.url()).await.unwrap(), "shop.orders").await, "max_deliver");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn no_stream_is_created_on_the_subject_of_a_core_service() {
+    let nats = Nats::start(1, "");
+    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let (client, message) = (jetstream.client(), Message::from_text("m"));
+    let mut requests = client.queue_subscribe("prices.*", "service".to_owned()).await.unwrap();
+    let service = client.clone();
+    tokio::spawn(async move {
+        while let Some(request) = requests.next().await {
+            service.publish(request.reply.unwrap(), "42".into()).await.unwrap();
+        }
+    });
+    let _slow_service = client.subscribe("reports").await.unwrap();
+    assert_eq!(or_timeout(client.request("prices.tea", "".into())).await.unwrap().payload, "42");
+
+    assert_fails(send(&session, "prices.tea", &message).await, "a core NATS service subscribes");
+    assert_fails(send(&session, "reports", &message).await, "a core NATS service subscribes");
+    for queue in ["prices.tea", "prices.*"] {
+        assert_fails(consume(&session, queue).await, "a core NATS service subscribes");
+    }
+    assert_eq!(jetstream.stream_names().count().await, 0);
+
+    let _watcher = client.subscribe(">").await.unwrap();
+    assert_eq!(or_timeout(client.request("prices.tea", "".into())).await.unwrap().payload, "42");
+    assert_fails(send(&session, "prices.tea", &message).await, "a core NATS service subscribes");
+    send(&session, "orders", &message).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to() {
+    let nats = Nats::start(1, "");
+    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let stream = jetstream.create_stream(shop()).await.unwrap();
+    let mut message = Message::from_text("order");
+    message.set_property("corriereMessageKey", "row 1").unwrap();
+    message.set_header("X-Request-ID", "7").unwrap();
+    send(&session, "shop.orders", &message).await.unwrap();
+    let stored = stream.get_raw_message(1).await.unwrap();
+    assert_eq!(stored.headers.get("X-Request-ID").unwrap().as_str(), "7");
+    let copies =
+        [("shop.orders", "order"), ("shop.orders", "other"), ("shop.lines", "line"), ("shop.lines", "line")];
+    for (number, (subject, payload)) in copies.into_iter().enumerate() {
+        let mut headers = stored.headers.clone();
+        headers.insert("Nats-Msg-Id", number.to_string());
+        jetstream.publish_with_headers(subject, headers, payload.into()).await.unwrap().await.unwrap();
+    }
+
+    let (consumer, mut identities) = (consume(&session, "shop.*").await.unwrap(), Vec::new());
+    for _ in 0..5 {
+        let delivery = next(&consumer).await;
+        let sent_id = stored.headers.get("jms-message-id").map(ToString::to_string);
+        assert_eq!(delivery.headers().jms_message_id(), sent_id);
+        identities.push(identity::of(&delivery).unwrap());
+    }
+    assert_eq!(identities[0], identities[1]);
+    assert_eq!(identities.iter().collect::<HashSet<_>>().len(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn leaf_node_reaches_the_jetstream_of_its_domain() {
+    let port = free_port();
+    let hub = Nats::start_with("domain: hub", 1, &format!("leafnodes {{ listen: '127.0.0.1:{port}' }}"));
+    let remote = format!("leafnodes {{ remotes: [{{ url: 'nats://127.0.0.1:{port}' }}] }}");
+    let leaf = Nats::start_with("domain: edge", 1, &remote);
+    let session = connect(&format!("{}?nats.domain=hub", leaf.url())).await.unwrap();
+    let consumer = consume(&session, "orders").await.unwrap();
+    let stream = native(&hub).await.get_stream("corriere-queue-orders").await.unwrap();
+    send(&session, "orders", &Message::from_text("m")).await.unwrap();
+    next(&consumer).await.acknowledge().await.unwrap();
+    wait_until(async || stream.get_info().await.unwrap().state.first_sequence == 2).await;
+    assert_eq!(native(&leaf).await.stream_names().count().await, 0);
 }
