@@ -78,3 +78,21 @@ async fn application_starts_before_its_registry_and_is_not_ready_until_it_can_se
     assert_eq!(app.health().readiness().await.components[COMPONENT].status, HealthStatus::Up);
     assert!(called.try_recv().is_ok() && called.try_recv().is_err(), "the handler must run once");
 }
+
+#[tokio::test]
+async fn template_that_lacks_its_schema_costs_its_caller_no_attempt() {
+    let registry = StandIn::start();
+    registry.state().is_down = true;
+    let listener = ListenerDef::new("sender", async |_: Message, template: Bean<JmsTemplate>| {
+        template.convert_and_send_to("out", &order()).await.map(drop)
+    });
+    let listener =
+        listener.queue("in").set("message_converter", "json").set("redelivery.maximum_redeliveries", "0");
+    let app =
+        builder(&registry.url, &write_orders("orders-value")).add_listener(listener).start().await.unwrap();
+    send(&app, "in", &Message::from_text("go")).await;
+    wait_until("the send has failed", || app.container("sender").unwrap().status().failed > 0).await;
+
+    registry.state().is_down = false;
+    assert_eq!(take_value::<Order>(&app, "out").await, order());
+}
