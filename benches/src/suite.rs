@@ -24,7 +24,7 @@ const PEERS: &[&str] = &[
     "spring",
 ];
 /// The words that mark a command as needing more than this program.
-const NOT_BRIEF: &[&str] = &["cluster", "instructions", "mqtt", "orders", "stomp", "takeover"];
+const NOT_BRIEF: &[&str] = &["cluster", "faults", "instructions", "mqtt", "orders", "stomp", "takeover"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -23,7 +23,7 @@ async fn start_until_payment(app: TestApp) -> RunningTestApp {
     app
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn paid_order_is_shipped_despite_a_crash(app: TestApp) {
     let app = start_until_payment(app).await;
     let app = app.crash().await;
@@ -36,7 +36,7 @@ async fn paid_order_is_shipped_despite_a_crash(app: TestApp) {
     assert!(app.is_saga_completed::<Checkout>(1).await);
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn declined_payment_releases_the_stock(app: TestApp) {
     let app = start_until_payment(app).await;
 
@@ -49,7 +49,7 @@ async fn declined_payment_releases_the_stock(app: TestApp) {
     );
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn payment_after_the_deadline_is_refunded(app: TestApp) {
     let app = start_until_payment(app).await;
 
@@ -64,4 +64,14 @@ async fn payment_after_the_deadline_is_refunded(app: TestApp) {
     app.idle().await;
     assert_eq!(app.take_one::<Order>(REFUNDS).await.cents, 1250);
     app.is_empty(SHIPMENTS);
+}
+
+#[test]
+#[ignore = "runs each test 100 times"]
+fn checkout_passes_with_faults_100_times() {
+    for _ in 0..100 {
+        paid_order_is_shipped_despite_a_crash();
+        declined_payment_releases_the_stock();
+        payment_after_the_deadline_is_refunded();
+    }
 }

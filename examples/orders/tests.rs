@@ -25,7 +25,7 @@ fn order() -> Order {
     Order { id: 7, email: "ada@example.com".to_owned(), total: Decimal::new(1250, 2) }
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn order_is_confirmed_by_email(app: TestApp) {
     let (app, outbox) = start(app).await;
 
@@ -37,7 +37,19 @@ async fn order_is_confirmed_by_email(app: TestApp) {
     assert!(email.contains("Its total is 12.50."), "{email}");
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
+async fn ten_orders_get_ten_emails(app: TestApp) {
+    let (app, outbox) = start(app).await;
+
+    for id in 1..=10 {
+        app.send("orders", &Order { id, ..order() }).await;
+    }
+    app.idle().await;
+
+    assert_eq!(fs::read_dir(outbox.path()).unwrap().count(), 10);
+}
+
+#[corriere::test(faults)]
 async fn malformed_order_is_dead_lettered(app: TestApp) {
     let (app, _outbox) = start(app).await;
 
@@ -47,7 +59,7 @@ async fn malformed_order_is_dead_lettered(app: TestApp) {
     assert_eq!(app.dead_letters("orders").await.len(), 1);
 }
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn failed_email_is_sent_after_a_crash(app: TestApp) {
     let (app, outbox) = start(app).await;
     // Without its directory, the mailer fails. It creates the directory again when it restarts.

@@ -4,7 +4,7 @@ use corriere::prelude::*;
 
 use crate::{CONFIG, RequireTenant, bill, on_invoice, on_reminder};
 
-#[corriere::test]
+#[corriere::test(faults)]
 async fn each_tenant_is_reminded_five_seconds_after_its_invoice(app: TestApp) {
     let app = app.config(CONFIG).listeners([bill::DEF, on_invoice::DEF, on_reminder::DEF]);
     let app = app.customize(|builder| builder.send_middleware(RequireTenant)).start().await;

@@ -6,6 +6,7 @@
 
 mod admin;
 mod docs;
+mod faults;
 mod jobs;
 mod outbox;
 mod protobuf;

@@ -108,6 +108,9 @@ mod configuration {}
 #[doc = include_str!("../../docs/guide/testing.md")]
 mod testing {}
 
+#[doc = include_str!("../../docs/guide/fault-tests.md")]
+mod fault_tests {}
+
 #[doc = include_str!("../../docs/guide/sql-store.md")]
 mod sql_store {}
 

@@ -20,6 +20,13 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "replay_handles_a_truncation_at_every_byte_of_the_journal_tail",
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
+    // Repetitions, bounds and timeouts of tests with `faults`.
+    "checkout_passes_with_faults_100_times",
+    "correct_services_of_every_kind_pass_with_faults_100_times",
+    "corrected_services_pass_with_faults_100_times",
+    "runs_with_a_fault_are_bounded_unless_all_are_asked_for",
+    "service_with_sixty_steps_passes_with_faults",
+    "test_that_a_fault_makes_hang_is_reported",
     // Comparisons with ActiveMQ.
     "activemq_5_client_passes_its_part_of_the_suite_against_both_brokers",
     "activemq_passes_every_stomp_scenario",

@@ -3,6 +3,7 @@
 mod backlog;
 mod broker;
 mod cluster;
+mod faults;
 mod framework;
 mod instructions;
 mod job_queue;
@@ -109,6 +110,8 @@ pub(crate) enum Workload {
     Bystander,
     /// Measure the startup time of an application with many listeners and beans.
     Start,
+    /// Measure a test with `faults` that has 20 steps, in a debug build.
+    Faults,
     /// Run the `order_pipeline` example.
     Orders {
         /// Directory that contains `orders.csv` and `order_lines.csv`. Default: the example's sample data.
@@ -173,6 +176,7 @@ impl Workload {
             Self::QueueDuringCompaction => backlog::compaction(directory).await,
             Self::Bystander => backlog::bystander(directory).await,
             Self::Start => start::measure().await,
+            Self::Faults => faults::measure(),
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
             Self::Idle { server } => server::idle(server, directory).await,
             Self::Takeover { server } => takeover::measure(server, directory).await,

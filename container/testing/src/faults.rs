@@ -103,7 +103,9 @@ impl FaultConnection {
         let Command::Send(send) = command else { return Ok(broker) };
         let destination = send.message.headers().destination.as_ref();
         let mut failing_sends = self.failing_sends.lock();
-        match failing_sends.iter().position(|failing| Some(failing) == destination) {
+        let is_hit =
+            |failing: &Destination| destination.is_some_and(|to| to == failing || to.includes(failing));
+        match failing_sends.iter().position(is_hit) {
             Some(index) => Err(ProviderError::Remote {
                 exception: "javax.jms.JMSException".to_owned(),
                 reason: format!("injected failure of a send to {}", failing_sends.remove(index)),

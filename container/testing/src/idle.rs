@@ -74,7 +74,7 @@ impl RunningTestApp {
     /// Panics if the listener was not started or is not idle within 30 s.
     pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
         let container = self.container(&listener);
-        let destination = container.settings().destination.clone();
+        let destination = self.source_of(&container);
         let wait = self.wait_until_idle(&container);
         let patience = self.run().patience;
         let Ok((counts, delayed)) = tokio::time::timeout(patience, wait).await else {
@@ -102,7 +102,7 @@ impl RunningTestApp {
     /// Waits until the listener is idle. Returns the statistics of the listener's destination and the number
     /// of delayed messages in that destination.
     async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
-        let ContainerSettings { destination, selector, .. } = container.settings();
+        let (destination, selector) = (&self.source_of(container), &container.settings().selector);
         let broker = self.broker();
         let mut stable_polls = 0;
         let mut previous = (DestinationStats::default(), 0);
@@ -184,6 +184,12 @@ impl RunningTestApp {
             }
         }
         true
+    }
+
+    /// Returns what the listener consumes in the test broker.
+    fn source_of(&self, container: &ListenerContainer) -> Destination {
+        let ContainerSettings { destination, cursor, .. } = container.settings();
+        self.run().groups.source(destination, cursor.group.as_deref())
     }
 
     fn container(&self, listener: &ListenerDef) -> ListenerContainer {

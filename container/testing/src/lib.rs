@@ -8,7 +8,7 @@
 //!
 //! A command of the application passes these layers on its way to the test broker:
 //!
-//! 1. `rules` refuses what the production broker would.
+//! 1. `rules` refuses what the production broker would, and copies a message for each of the consumer `groups`.
 //! 2. `faults` fails what the test has asked to fail.
 //! 3. `interceptor` exists in a `#[corriere::test(faults)]`, which `explorer` runs once for each `case`. It shows the command to
 //!    the `run`, as the `probe` does each call of a handler, and loses the connection at the chosen step.
@@ -16,6 +16,7 @@
 mod case;
 mod explorer;
 mod faults;
+mod groups;
 mod idle;
 mod interceptor;
 mod observer;

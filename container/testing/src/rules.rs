@@ -146,7 +146,8 @@ impl Provider for RuledProvider {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        let broker = self.broker.connect(options, Arc::new(RuledSink(sink))).await?;
+        let sink = Arc::new(RuledSink { client: sink, run: Arc::clone(&self.run) });
+        let broker = self.broker.connect(options, sink).await?;
         Ok(Arc::new(RuledConnection { provider: self.clone(), broker }))
     }
 }
@@ -166,28 +167,38 @@ impl ProviderConnection for RuledConnection {
         if let Err(error) = self.provider.check(&command) {
             return Receipt::ready(Err(error));
         }
-        if let Command::Send(send) = &mut command
-            && !self.provider.rules.profile.detects_duplicates
-        {
-            rename_property(&mut send.message, DUPLICATE_ID, HIDDEN_DUPLICATE_ID);
+        let RuledProvider { rules, run, .. } = &self.provider;
+        match &mut command {
+            Command::Send(send) => {
+                if !rules.profile.detects_duplicates {
+                    rename_property(&mut send.message, DUPLICATE_ID, HIDDEN_DUPLICATE_ID);
+                }
+                run.groups.spread(&mut send.message);
+            }
+            Command::OpenSubscription(subscribe) => run.groups.join(subscribe),
+            _ => {}
         }
         self.broker.submit(command)
     }
 }
 
 #[derive(Debug)]
-struct RuledSink(Arc<dyn DeliverySink>);
+struct RuledSink {
+    client: Arc<dyn DeliverySink>,
+    run: Arc<Run>,
+}
 
 impl DeliverySink for RuledSink {
     fn deliver(&self, mut batch: Vec<Dispatch>) {
         for dispatch in &mut batch {
             rename_property(&mut dispatch.message, HIDDEN_DUPLICATE_ID, DUPLICATE_ID);
+            self.run.groups.restore(&mut dispatch.message);
         }
-        self.0.deliver(batch);
+        self.client.deliver(batch);
     }
 
     fn notify(&self, event: Event) {
-        self.0.notify(event);
+        self.client.notify(event);
     }
 }
 

@@ -178,24 +178,39 @@ impl RunningTestApp {
         self
     }
 
-    /// Drains a destination's dead-letter queue and returns the messages in order.
+    /// Drains a destination's dead-letter queue and returns the messages in order. Those in the `dead_letter_queue` of
+    /// each of its listeners follow, unless the application is stopped.
     ///
     /// # Panics
     /// Panics if receiving fails.
     pub async fn dead_letters(&self, destination: impl Into<DestinationRef>) -> Vec<Message> {
-        let source = self.resolve(&destination.into());
-        let Some(name) = self.instance.config.dead_letter_queue(&source) else { return Vec::new() };
         let template = self.template.with_receive_timeout(ReceiveTimeout::NoWait);
-        let (mut messages, mut keys) = (Vec::new(), HashSet::new());
-        loop {
-            let received = template.from(format!("queue://{name}")).receive().await;
-            match received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}")) {
-                // The fault has made the outbox send this one twice, and both copies have failed.
-                Some(message) if !keys.insert(identity::sender_key(&message)) && self.run().has_struck() => {}
-                Some(message) => messages.push(message),
-                None => return messages,
+        let mut messages = Vec::new();
+        for name in self.dead_letter_queues(&self.resolve(&destination.into())) {
+            let mut keys = HashSet::new();
+            loop {
+                let received = template.from(format!("queue://{name}")).receive().await;
+                let received = received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}"));
+                let Some(message) = received else { break };
+                let listener = message.properties().get("dlqListener").map(ToString::to_string);
+                // The fault can make the outbox send a message twice, and then both copies fail.
+                if keys.insert((listener, identity::sender_key(&message))) || !self.run().has_struck() {
+                    messages.push(message);
+                }
             }
         }
+        messages
+    }
+
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<String> {
+        let mut names = Vec::from_iter(self.instance.config.dead_letter_queue(source));
+        for container in self.instance.application.iter().flat_map(Application::containers) {
+            let settings = container.settings();
+            if settings.destination.includes(source) {
+                names.extend(settings.dead_letter_queue.as_ref().map(|queue| queue.name().to_owned()));
+            }
+        }
+        names
     }
 
     /// Moves the test application's clock forward by the given duration. This also fires the jobs that become due.

@@ -22,6 +22,7 @@ pub(super) use self::call::CallId;
 use self::state::State;
 pub(super) use self::state::{Fault, Line, Operation, Record, Strike};
 use super::case::{Action, CALLER, Case, OUTBOX, Timing};
+use super::groups::Groups;
 
 /// The default timeout of the harness's waits. The test fails if it expires.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,6 +37,7 @@ pub(super) struct Run {
     pub(super) is_recording: bool,
     /// The timeout of the harness's waits.
     pub(super) patience: Duration,
+    pub(super) groups: Groups,
     /// Never submit a command, or drop the last handle of a session, under this lock.
     state: Mutex<State>,
     /// Whether the application has learned of the lost connection.
@@ -76,6 +78,7 @@ impl Run {
         Arc::new(Self {
             is_recording,
             patience,
+            groups: Groups::default(),
             state: Mutex::new(State::new(case)),
             is_loss_complete: watch::Sender::new(false),
             application: Mutex::default(),

@@ -1,0 +1,82 @@
+//! The consumer groups of Kafka and NATS, each of which gets every message of a queue.
+//!
+//! The test broker has no such groups. The first group of a queue consumes the queue itself, and each further one a copy.
+
+use std::sync::Arc;
+
+use corriere_core::provider::Subscribe;
+use corriere_core::{Destination, Message, dead_letter};
+use parking_lot::Mutex;
+
+#[derive(Debug, Default)]
+pub(super) struct Groups(Mutex<Vec<Group>>);
+
+#[derive(Debug)]
+struct Group {
+    queue: Destination,
+    /// `None` for the queue's default group.
+    name: Option<Arc<str>>,
+    /// The queue in the test broker.
+    source: Destination,
+}
+
+impl Groups {
+    /// Makes a listener consume its group's copy of the queue, if it needs one.
+    pub(super) fn join(&self, subscribe: &mut Subscribe) {
+        let (queue, name) = (subscribe.destination.clone(), subscribe.cursor.group.clone());
+        let Some(redelivery) = subscribe.redelivery.as_mut().filter(|it| it.listener.is_some()) else {
+            return;
+        };
+        if queue.is_topic() || queue.is_temporary() || !queue.is_physical() {
+            return;
+        }
+        let mut groups = self.0.lock();
+        let rivals = Vec::from_iter(groups.iter().filter(|group| group.queue == queue));
+        let source = match rivals.iter().find(|group| group.name == name) {
+            Some(known) => known.source.clone(),
+            None => {
+                let copy = Destination::queue(&format!("{}.group{}", queue.name(), rivals.len() + 1));
+                let source = copy.ok().filter(|_| !rivals.is_empty()).unwrap_or_else(|| queue.clone());
+                groups.push(Group { queue: queue.clone(), name, source: source.clone() });
+                source
+            }
+        };
+        if source != queue {
+            subscribe.destination = source;
+            if redelivery.dead_letter_queue.is_none() {
+                redelivery.dead_letter_queue = dead_letter::default_queue(&queue).ok().map(Arc::new);
+            }
+        }
+    }
+
+    /// Returns what the group `name` of `destination` consumes in the test broker.
+    pub(super) fn source(&self, destination: &Destination, name: Option<&str>) -> Destination {
+        let groups = self.0.lock();
+        let group = groups.iter().find(|group| group.queue == *destination && group.name.as_deref() == name);
+        group.map_or(destination, |group| &group.source).clone()
+    }
+
+    /// Addresses a message that is being sent to each copy of its queue.
+    pub(super) fn spread(&self, message: &mut Arc<Message>) {
+        let groups = self.0.lock();
+        let members =
+            groups.iter().filter(|group| Some(&group.queue) == message.headers().destination.as_ref());
+        let names = Vec::from_iter(members.map(|group| group.source.name()));
+        if names.len() > 1
+            && let Ok(all) = Destination::queue(&names.join(","))
+        {
+            Arc::make_mut(message).headers_mut().destination = Some(all);
+        }
+    }
+
+    /// Gives a message from a copy the destination that it was sent to.
+    pub(super) fn restore(&self, message: &mut Arc<Message>) {
+        let groups = self.0.lock();
+        let from = message.headers().destination.as_ref();
+        if let Some(group) =
+            groups.iter().find(|group| Some(&group.source) == from && group.source != group.queue)
+        {
+            Arc::make_mut(message).headers_mut().destination = Some(group.queue.clone());
+        }
+    }
+}

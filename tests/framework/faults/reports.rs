@@ -1,0 +1,114 @@
+//! What a test with `faults` reports, other than a bug that a fault has shown.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use corriere::prelude::*;
+
+use super::Effects;
+
+fn record() -> ListenerDef {
+    ListenerDef::new("record", async |number: i64, effects: Bean<Effects>| effects.add(number)).queue("in")
+}
+
+/// Runs a test of this module's parent in a new process, with `CORRIERE_FAULT` set to `case`, and returns its output.
+fn output_of(test: &str, case: &str) -> String {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", &format!("faults::{test}"), "--include-ignored", "--nocapture"]);
+    let output = command.env("CORRIERE_FAULT", case).output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "expected `{part}` in:\n{text}");
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "\
+`test_that_always_fails_blames_no_fault` fails without a fault
+  record  received in #1, returned Ok, acknowledged
+nothing was expected")]
+async fn test_that_always_fails_blames_no_fault(app: TestApp) {
+    let app = app.listeners([record()]).bean(Effects::default()).start().await;
+    app.send("in", &7).await;
+    assert!(Effects::of(app.idle().await).is_empty(), "nothing was expected");
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "passes at first, but fails without a fault in its 2nd run")]
+async fn state_that_survives_a_run_blames_no_fault(app: TestApp) {
+    static CALLS: AtomicU32 = AtomicU32::new(0);
+    let count = ListenerDef::new("count", async || _ = CALLS.fetch_add(1, Ordering::Relaxed)).queue("in");
+    let app = app.listeners([count]).start().await;
+    app.send("in", &7).await;
+    app.idle().await;
+    assert_eq!(CALLS.load(Ordering::Relaxed), 1);
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "the test returned Err(\"2 calls\")")]
+async fn returned_error_is_reported_like_a_panic(app: TestApp) -> Result<(), String> {
+    let app = app.listeners([record()]).bean(Effects::default()).start().await;
+    app.send("in", &7).await;
+    match Effects::of(app.idle().await).len() {
+        1 => Ok(()),
+        calls => Err(format!("{calls} calls")),
+    }
+}
+
+#[test]
+fn variable_selects_one_case() {
+    let run = |case| output_of("bugs::email_is_sent_twice", case);
+    let failure = run("on_email:before-ack-1");
+    assert_contains(&failure, "CORRIERE_FAULT=on_email:before-ack-1 cargo test email_is_sent_twice");
+    assert_contains(&run("on_email:after-ack-1"), "did not panic");
+    assert_contains(
+        &run("on_email:before-ack-2"),
+        "had no fault, because it never reached `on_email:before-ack-2`",
+    );
+    assert_contains(&run("on_email"), "CORRIERE_FAULT is `on_email`; expected `all`, or a case");
+}
+
+#[test]
+fn each_step_gets_its_faults() {
+    for (test, summary) in [
+        ("bugs::idempotent_listener_sends_one_email", "passed with 4 faults at 2 steps"),
+        ("bugs::forward_with_a_key_is_credited_once_on_kafka", "passed with 5 faults at 2 steps"),
+        ("bugs::write_and_send_with_an_inbox_lose_nothing", "passed with 4 faults at 2 steps"),
+        ("no_false_alarms::subscription_that_is_not_durable", "left out the steps of `ticker`"),
+    ] {
+        assert_contains(&output_of(test, ""), summary);
+    }
+}
+
+#[corriere::test(faults)]
+#[ignore = "runs more than 100 times"]
+async fn service_with_sixty_steps_passes_with_faults(app: TestApp) {
+    let app = app.listeners([record()]).bean(Effects::default()).start().await;
+    for number in 0..60 {
+        app.send("in", &number).await;
+    }
+    app.settled(record()).await.acked().times(60);
+}
+
+#[test]
+#[ignore = "runs a test more than 200 times"]
+fn runs_with_a_fault_are_bounded_unless_all_are_asked_for() {
+    let run = |case| output_of("reports::service_with_sixty_steps_passes_with_faults", case);
+    let bounded = run("");
+    assert_contains(&bounded, "passed with 100 faults at 50 steps");
+    assert_contains(&bounded, "left out 10 of 60 steps");
+    assert_contains(&run("all"), "passed with 120 faults at 60 steps");
+}
+
+#[corriere::test(faults)]
+#[ignore = "waits for the timeout of a run"]
+#[should_panic(expected = "the test was still waiting after")]
+async fn test_that_a_fault_makes_hang_is_reported(app: TestApp) {
+    let app = app.listeners([record()]).bean(Effects::default()).start().await;
+    app.send("in", &7).await;
+    if Effects::of(app.idle().await) != [7] {
+        std::future::pending::<()>().await;
+    }
+}
