@@ -30,12 +30,12 @@ pub use corriere_core::client::{ListenerFailure, Messages};
 pub use corriere_core::error::{QueueError, UrlError, UrlOptionError};
 pub use corriere_core::id::MessageIdError;
 pub use corriere_core::provider::{
-    Capabilities, Capability, Cause, CauseKind, MemoryHolder, ProviderError, SubscriptionKind,
+    Capabilities, Capability, Cause, CauseKind, Cursor, MemoryHolder, ProviderError, StartPosition, SubscriptionKind,
 };
 pub use corriere_core::{
     AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
     Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Error, Headers, Message,
-    MessageError, MessageId, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
+    MessageError, MessageId, NativeRecord, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
     RedeliveryPolicy, Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer,
     TemporaryDestination, Timestamp, Value, XaSession, Xid, with_session, with_session_sync,
 };
@@ -67,7 +67,7 @@ pub mod advisory {
 pub mod message {
     pub use corriere_core::message::{
         BytesBody, BytesReader, BytesWriter, DELIVERY_TIME, DUPLICATE_ID, FromValue, GROUP_FIRST, GROUP_ID,
-        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader,
+        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader, group_of_key,
     };
 }
 

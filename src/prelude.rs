@@ -13,7 +13,7 @@ pub use corriere_container::listener::{
     Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
     Reply, Shutdown, ShuttingDown, secs,
 };
-pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
+pub use corriere_core::{Delivery, Headers, Message, NativeRecord, Properties, Schedule, Selector, Session};
 pub use corriere_macros::{jms_listener, jms_listeners};
 #[cfg(feature = "prometheus")]
 pub use corriere_observability::ManagementAccess;

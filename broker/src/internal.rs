@@ -27,7 +27,10 @@ pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
 /// elsewhere.
 pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
     match command {
-        Command::OpenSubscription(subscribe) => check(&subscribe.destination),
+        Command::OpenSubscription(subscribe) => {
+            subscribe.dead_letter_queue().into_iter().try_for_each(check)?;
+            check(&subscribe.destination)
+        }
         Command::Browse { destination, .. } | Command::CreateTemporary { destination } => check(destination),
         _ => Ok(()),
     }

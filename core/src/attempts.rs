@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::provider::CauseKind;
+use crate::provider::{Cause, CauseKind};
 use crate::redelivery::{RedeliveryPolicy, RetryScope};
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
@@ -106,6 +106,17 @@ impl Attempts {
 }
 
 impl RedeliveryPolicy {
+    /// Completes the cause of a dead letter with the listener and the dead-letter queue of this policy's consumer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn attribute(&self, cause: &Cause) -> Cause {
+        Cause {
+            listener: cause.listener.as_ref().or(self.listener.as_ref()).cloned(),
+            dead_letter_queue: self.dead_letter_queue.clone(),
+            ..cause.clone()
+        }
+    }
+
     /// Returns whether a consumer receives nothing else while a message waits for its redelivery. Every provider
     /// follows this rule. Otherwise a listener's message holds back only its own group.
     #[doc(hidden)]

@@ -1,8 +1,8 @@
 //! Builds dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
 
-use crate::destination::Destination;
-use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, REPLACE_KEY, Value};
-use crate::provider::Cause;
+use crate::destination::{Destination, DestinationError, DestinationKind};
+use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, NativeRecord, REPLACE_KEY, Value};
+use crate::provider::{Cause, ProviderError};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
 
@@ -12,12 +12,44 @@ const CAUSE: &str = "dlqDeliveryFailureCause";
 const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
 /// The original expiration has our name and ActiveMQ's.
 const ORIGINAL_EXPIRATION: [&str; 2] = ["dlqOriginalExpiration", "originalExpiration"];
+const ORIGINAL_TOPIC: &str = "dlqOriginalTopic";
+const ORIGINAL_PARTITION: &str = "dlqOriginalPartition";
+const ORIGINAL_OFFSET: &str = "dlqOriginalOffset";
+const ORIGINAL_TIMESTAMP: &str = "dlqOriginalTimestamp";
 const LISTENER: &str = "dlqListener";
+/// Name of the property that holds the name of the topic subscription in which a message has failed.
+pub const SUBSCRIPTION: &str = "dlqSubscription";
 const TIME: &str = "dlqTime";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 
+/// Returns the dead-letter queue of `source`, unless a consumer or the broker's configuration names another.
+///
+/// # Errors
+/// Fails if the name would be too long.
+pub fn default_queue(source: &Destination) -> Result<Destination, DestinationError> {
+    Destination::queue(&format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name()))
+}
+
+/// Checks a dead-letter queue that a consumer has named.
+///
+/// # Errors
+/// Fails unless it is a single queue that outlasts the consumer.
+pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
+    if queue.kind() == DestinationKind::Queue && queue.is_physical() {
+        return Ok(());
+    }
+    let reason = "a dead-letter queue must be a single queue that is not temporary".to_owned();
+    Err(ProviderError::InvalidDestination { destination: queue.to_string(), reason })
+}
+
+/// Returns whether a letter has failed again in its dead-letter queue, `source`, and goes back there.
+#[must_use]
+pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> bool {
+    cause.dead_letter_queue.as_deref() == Some(source) && message.original_destination().is_some()
+}
+
 /// Returns the dead letter of `message`, which has failed `failures` times in `source`. It never expires. The caller sets
-/// its destination.
+/// its destination. A letter that [returns](is_returning) keeps its origin.
 #[must_use]
 pub fn build(
     message: &Message,
@@ -28,12 +60,14 @@ pub fn build(
 ) -> Message {
     let mut letter = message.clone();
     let expiration = letter.headers_mut().expiration.take();
-    // A dead letter that was resent still describes its previous failure.
-    remove_failure(&mut letter);
+    if !is_returning(message, source, cause) {
+        // A dead letter that was resent still describes its previous failure.
+        remove_failure(&mut letter);
+        set_origin(&mut letter, source, message.native_record());
+    }
     remove_send_instructions(&mut letter);
     let properties = letter.properties_mut_unchecked();
     properties.set_unchecked(CAUSE, cause.text[..cause.text.floor_char_boundary(MAX_CAUSE_BYTES)].into());
-    properties.set_unchecked(ORIGINAL_DESTINATION, source.to_string().into());
     properties.set_unchecked(TIME, millis(now));
     properties.set_unchecked(DELIVERY_COUNT, Value::Int(failures.try_into().unwrap_or(i32::MAX)));
     if let Some(listener) = cause.listener.as_deref() {
@@ -47,11 +81,27 @@ pub fn build(
     letter
 }
 
+fn set_origin(letter: &mut Message, source: &Destination, record: Option<&NativeRecord>) {
+    let properties = letter.properties_mut_unchecked();
+    properties.set_unchecked(ORIGINAL_DESTINATION, source.to_string().into());
+    let Some(record) = record else { return };
+    for (name, value) in [
+        (ORIGINAL_TOPIC, Some(record.topic().into())),
+        (ORIGINAL_PARTITION, record.partition().map(Value::Int)),
+        (ORIGINAL_OFFSET, record.offset().map(Value::Long)),
+        (ORIGINAL_TIMESTAMP, record.timestamp().map(millis)),
+    ] {
+        if let Some(value) = value {
+            properties.set_unchecked(name, value);
+        }
+    }
+}
+
 /// Removes the properties with which [`build`] describes a failure.
 pub fn remove_failure(message: &mut Message) {
-    for name in
-        [CAUSE, ORIGINAL_DESTINATION, LISTENER, TIME, DELIVERY_COUNT].into_iter().chain(ORIGINAL_EXPIRATION)
-    {
+    let failure = [CAUSE, ORIGINAL_DESTINATION, LISTENER, SUBSCRIPTION, TIME, DELIVERY_COUNT];
+    let position = [ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ORIGINAL_TIMESTAMP];
+    for name in failure.into_iter().chain(position).chain(ORIGINAL_EXPIRATION) {
         message.properties_mut_unchecked().remove(name);
     }
 }

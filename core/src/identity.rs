@@ -10,7 +10,7 @@ use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-use crate::message::{BINARY_KEY, Body, GROUP_ID, Message, Value};
+use crate::message::{Body, GROUP_ID, Message, Value};
 
 /// The name of the message property that holds an outbox row's key. If a row is published twice, the two
 /// messages have different `JMSMessageID`s but the same key.
@@ -69,9 +69,7 @@ fn digest(message: &Message) -> u128 {
         hasher.write(&(part.len() as u64).to_le_bytes());
         hasher.write(part);
     };
-    for name in [GROUP_ID, BINARY_KEY] {
-        add(message.properties().get(name).map(Value::to_string).unwrap_or_default().as_bytes());
-    }
+    add(message.properties().get(GROUP_ID).map(Value::to_string).unwrap_or_default().as_bytes());
     match message.body() {
         Body::Empty | Body::Text(None) => {}
         Body::Text(Some(text)) => add(text.as_bytes()),

@@ -1,7 +1,9 @@
 //! Redelivery limits and delays.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::destination::Destination;
 use crate::setters::setters;
 use crate::time::Timestamp;
 
@@ -36,6 +38,12 @@ pub struct RedeliveryPolicy {
     /// Whether `non_blocking` is `false` by choice. Only then does it apply to a listener with several workers.
     #[doc(hidden)]
     pub is_blocking_chosen: bool,
+    /// The consumer's own dead-letter queue.
+    #[doc(hidden)]
+    pub dead_letter_queue: Option<Arc<Destination>>,
+    /// The listener that the consumer belongs to.
+    #[doc(hidden)]
+    pub listener: Option<Arc<str>>,
 }
 
 /// The messages that wait behind a failed one, from the widest set to the narrowest. A listener container chooses it.
@@ -62,6 +70,8 @@ impl Default for RedeliveryPolicy {
             non_blocking: false,
             scope: RetryScope::Consumer,
             is_blocking_chosen: false,
+            dead_letter_queue: None,
+            listener: None,
         }
     }
 }
@@ -88,6 +98,12 @@ pub struct RedeliveryOverrides {
     /// Narrows the scope of the base policy.
     #[doc(hidden)]
     pub scope: RetryScope,
+    /// See [`RedeliveryOverrides::with_dead_letter_queue`].
+    #[doc(hidden)]
+    pub dead_letter_queue: Option<Arc<Destination>>,
+    /// The listener that the consumer belongs to.
+    #[doc(hidden)]
+    pub listener: Option<Arc<str>>,
 }
 
 impl RedeliveryOverrides {
@@ -99,6 +115,13 @@ impl RedeliveryOverrides {
         with_maximum_delay(maximum_delay: Option<Duration>);
         with_jitter_percent(jitter_percent: u8);
         with_non_blocking(non_blocking: bool);
+    }
+
+    /// Sends the messages that a consumer gives up on to `queue`. Default: the broker's dead-letter queue for their
+    /// destination. Opening the consumer fails unless `queue` is a single queue that is not temporary.
+    #[must_use]
+    pub fn with_dead_letter_queue(self, queue: Destination) -> Self {
+        Self { dead_letter_queue: Some(Arc::new(queue)), ..self }
     }
 
     /// Returns these overrides, with every unset field taken from `base`.
@@ -113,6 +136,8 @@ impl RedeliveryOverrides {
             jitter_percent: self.jitter_percent.or(base.jitter_percent),
             non_blocking: self.non_blocking.or(base.non_blocking),
             scope: self.scope.max(base.scope),
+            dead_letter_queue: self.dead_letter_queue.as_ref().or(base.dead_letter_queue.as_ref()).cloned(),
+            listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
         }
     }
 
@@ -129,6 +154,8 @@ impl RedeliveryOverrides {
             non_blocking: self.non_blocking.unwrap_or(policy.non_blocking),
             scope: self.scope.max(policy.scope),
             is_blocking_chosen: self.non_blocking.map_or(policy.is_blocking_chosen, |it| !it),
+            dead_letter_queue: self.dead_letter_queue.as_ref().or(policy.dead_letter_queue.as_ref()).cloned(),
+            listener: self.listener.as_ref().or(policy.listener.as_ref()).cloned(),
         }
     }
 }
@@ -144,6 +171,8 @@ impl From<RedeliveryPolicy> for RedeliveryOverrides {
             jitter_percent: Some(policy.jitter_percent),
             non_blocking: Some(policy.non_blocking),
             scope: policy.scope,
+            dead_letter_queue: policy.dead_letter_queue,
+            listener: policy.listener,
         }
     }
 }

@@ -35,6 +35,8 @@ use proc_macro::TokenStream;
 /// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. Default: six times, one second apart. |
+/// | `dead_letter_queue` | The queue for the messages that the listener gives up on. Default: the broker's, such as `DLQ.orders`. |
+/// | `consumer_group`, `start_position` | The Kafka consumer group or the NATS consumer, and where a new one starts: `"earliest"`, `"latest"` or a time. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
 /// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
     SendMessage, Subscribe, SubscriptionKind,
 };
@@ -307,6 +307,7 @@ impl Harness {
             kind: durable_name.map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable),
             is_retroactive: false,
             redelivery: policy.map(Into::into),
+            cursor: Cursor::default(),
         };
         self.command(session.connection, Command::OpenSubscription(Box::new(subscribe)))?;
         Ok(subscription)

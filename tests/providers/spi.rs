@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
     Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, provider_for,
 };
@@ -86,6 +86,7 @@ impl Client {
             kind: SubscriptionKind::Unnamed,
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         };
         self.request(Command::OpenSubscription(Box::new(subscribe))).await
     }

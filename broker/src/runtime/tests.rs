@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
@@ -99,6 +99,7 @@ fn runtime_with_blocked_executor(
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     };
     for command in [
         Command::OpenSession { session, mode: AcknowledgeMode::Auto },

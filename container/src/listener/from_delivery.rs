@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use corriere_core::{Body, Delivery, Headers, Message, Properties, Session};
+use corriere_core::{Body, Delivery, Headers, Message, NativeRecord, Properties, Session};
 use corriere_templates::{ConversionError, JmsTemplate};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
@@ -134,6 +134,13 @@ impl FromDelivery for Headers {
 impl FromDelivery for Properties {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(invocation.message().properties().clone())
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl FromDelivery for NativeRecord {
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        Ok(Self::from(invocation.message()))
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::message::GROUP_ID;
-use corriere_core::{DeliveryMode, Message, Priority, SendOptions, Value};
+use corriere_core::message::{GROUP_ID, group_of_key};
+use corriere_core::{DeliveryMode, Message, MessageError, Priority, SendOptions, Value};
 use corriere_templates::{DestinationRef, MessageConverter};
 use serde::Serialize;
 
@@ -83,7 +83,8 @@ impl<T> Reply<T> {
         self
     }
 
-    /// Adds a property to the reply. If the name or value is invalid, the handler invocation fails.
+    /// Adds a property to the reply. If the name or value is invalid, the handler invocation fails. Only Corriere and
+    /// ActiveMQ require the name to be a JMS identifier.
     #[must_use]
     pub fn property(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.properties.push((name.into(), value.into()));
@@ -95,6 +96,12 @@ impl<T> Reply<T> {
     #[must_use]
     pub fn group(self, id: impl AsRef<str>) -> Self {
         self.property(GROUP_ID, id.as_ref())
+    }
+
+    /// Sets the key of a Kafka record, which can be any bytes. It is the reply's [group](Self::group) on every broker.
+    #[must_use]
+    pub fn key(self, key: impl AsRef<[u8]>) -> Self {
+        self.group(group_of_key(key.as_ref()))
     }
 
     /// Sets `JMSCorrelationID`, overriding the value taken from the request.
@@ -172,15 +179,19 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         converter: &dyn MessageConverter,
     ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
         let mut message = converter.encode(&self.value).map_err(ListenerError::of_conversion)?;
+        let mut non_jms_property = None;
         for (name, value) in self.properties {
-            message.set_property(&name, value).map_err(ListenerError::dead_letter)?;
+            if let Err(error) = message.set_property(&name, value.clone()) {
+                message.set_header(&name, value).map_err(ListenerError::dead_letter)?;
+                non_jms_property = Some(Box::new(error));
+            }
         }
         let headers = message.headers_mut();
         headers.correlation_id = self.correlation_id.or_else(|| headers.correlation_id.take());
         headers.message_type = self.message_type.or_else(|| headers.message_type.take());
         let priority = self.priority.map(Priority::new).transpose().map_err(ListenerError::dead_letter)?;
         let options = self.options.with_priority(priority);
-        Ok(Some(Box::new(OutgoingReply { message, destination: self.destination, options })))
+        Ok(Some(Box::new(OutgoingReply { message, destination: self.destination, options, non_jms_property })))
     }
 }
 
@@ -212,10 +223,12 @@ pub struct OutgoingReply {
     pub destination: Option<DestinationRef>,
     /// The options that the handler chose. They override the listener's `reply` settings.
     pub options: SendOptions,
+    /// Why JMS would refuse one of the properties. Only the container knows whether its broker minds.
+    pub(crate) non_jms_property: Option<Box<MessageError>>,
 }
 
 impl From<Message> for OutgoingReply {
     fn from(message: Message) -> Self {
-        Self { message, destination: None, options: SendOptions::default() }
+        Self { message, destination: None, options: SendOptions::default(), non_jms_property: None }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use corriere_core::provider::Capability;
+use corriere_core::provider::{Capability, ConsumerProblem};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -290,8 +290,18 @@ impl ListenerContainer {
                 .any(|(_, window)| window.is_full_of_retries())
                 .then(|| FULL_OF_RETRIES.to_owned()),
         };
+        let problem = match shared.state() {
+            ContainerState::Running => windows.iter().find_map(|(_, window)| window.problem()),
+            _ => None,
+        };
+        let (outage, stuck) = match problem {
+            Some(ConsumerProblem::Down(reason)) => (Some(reason.to_string()), None),
+            Some(ConsumerProblem::Degraded(reason)) => (None, Some(reason.to_string())),
+            None => (None, None),
+        };
         ContainerStatus {
             held_up,
+            stuck,
             state: shared.state(),
             workers: summary.workers,
             busy: summary.busy,
@@ -299,7 +309,7 @@ impl ListenerContainer {
             handled: shared.counters.handled.load(Ordering::Relaxed),
             failed: shared.counters.failed.load(Ordering::Relaxed),
             panicked: shared.counters.panicked.load(Ordering::Relaxed),
-            connection_error: shared.connection_error(),
+            connection_error: shared.connection_error().or(outage),
             stalled,
             suspended: shared
                 .chain()

@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use corriere_core::client::Output;
-use corriere_core::message::BINARY_KEY;
-use corriere_core::{Delivery, Message, Value};
+use corriere_core::{Delivery, Message};
 use tracing::{Instrument, Span};
 
 use super::chain::Chain;
@@ -48,7 +47,7 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
         span: span::start(shared.listener.id, &shared.settings, deliveries),
         started_at: Instant::now(),
         count: arrival.count,
-        is_grouped: arrival.group.is_some() && delivery.group_id().is_some(),
+        is_grouped: arrival.group.is_some(),
         is_redelivered: arrival.is_redelivered,
         thread: shared.listener.blocking.then(Arc::default),
     };
@@ -65,16 +64,10 @@ pub(super) fn admit(shared: &Shared, window: &Window, delivery: &Delivery, batch
     admitted
 }
 
-/// Returns a hash of the message's group or binary key. A collision only makes a handler run again needlessly.
+/// Returns a hash of the message's group. A collision only makes a handler run again needlessly.
 #[inline]
 fn group_of(message: &Message) -> Option<u64> {
-    let key: &[u8] = match (message.group_id(), message.properties().get(BINARY_KEY)) {
-        (Some(group), _) => group.as_bytes(),
-        (None, Some(Value::Bytes(key))) => key,
-        (None, Some(_)) => &[],
-        (None, None) => return None,
-    };
-    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(key))
+    Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(message.group_id()?))
 }
 
 /// Calls the handler, and returns when the worker is free for the next message. Returns whether the worker should

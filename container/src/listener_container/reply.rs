@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use corriere_core::client::{Output, OwnedSession};
-use corriere_core::message::{BINARY_KEY, GROUP_ID};
+use corriere_core::message::GROUP_ID;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::Capability;
 use corriere_core::{Delivery, DiscardReason, Message, Session};
@@ -21,7 +21,12 @@ pub(super) fn prepare(
     delivery: &Delivery,
     reply: OutgoingReply,
 ) -> Result<Option<(Output, SentReply)>, ListenerError> {
-    let OutgoingReply { message: mut reply, destination, options } = reply;
+    let OutgoingReply { message: mut reply, destination, options, non_jms_property } = reply;
+    if let Some(error) = non_jms_property
+        && shared.settings.factory.restricts_property_names()
+    {
+        return Err(ListenerError::dead_letter(*error));
+    }
     let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
     let chosen = chosen
         .transpose()
@@ -62,16 +67,12 @@ pub(super) fn prepare(
     }
 }
 
-/// Gives `output` the group or the binary key of `input`, so that the next stage keeps their order too.
+/// Gives `output` the group of `input`, so that the next stage keeps their order too.
 fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
-    const KEYS: [&str; 2] = [GROUP_ID, BINARY_KEY];
-    let Some((name, key)) = KEYS.into_iter().find_map(|name| Some((name, input.properties().get(name)?)))
-    else {
-        return;
-    };
-    let has_own = KEYS.into_iter().any(|name| output.properties().get(name).is_some());
+    let Some(group) = input.properties().get(GROUP_ID) else { return };
+    let has_own = output.properties().get(GROUP_ID).is_some();
     // Another client can put a group into a broker that has none, and the provider would reject the output.
     if !has_own && session.connection().capabilities().has(Capability::MessageGroups) {
-        output.properties_mut_unchecked().set_unchecked(name, key.clone());
+        output.properties_mut_unchecked().set_unchecked(GROUP_ID, group.clone());
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use corriere_core::message::BINARY_KEY;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{AckKind, Capability, CauseKind};
 use corriere_core::{Delivery, DiscardReason, RedeliveryPolicy};
@@ -167,7 +166,7 @@ pub(super) fn note_retry(shared: &Shared, delivery: &Delivery, release: &AckKind
 /// Returns whether the worker receives nothing else until `delivery`, which it has released, comes back.
 fn blocks_worker(shared: &Shared, delivery: &Delivery) -> bool {
     let (settings, message) = (&shared.settings, delivery.message());
-    let is_grouped = message.group_id().is_some() || message.properties().get(BINARY_KEY).is_some();
+    let is_grouped = message.group_id().is_some();
     let policy = settings.redelivery().apply_to(&RedeliveryPolicy::default());
     !delivery.is_last_attempt() && policy.blocks_consumer(CauseKind::Failure, is_grouped)
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::SubscriptionKind;
+use corriere_core::provider::{Cursor, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Clock, ConnectionFactory, Destination, RedeliveryOverrides, Selector, SendOptions};
 use corriere_templates::send_middleware::SendChain;
@@ -30,6 +30,10 @@ pub struct ContainerSettings {
     /// The kind and name of the topic subscription. An unshared durable subscription requires a factory with a
     /// client id. Default: unnamed.
     pub subscription: SubscriptionKind,
+    /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
+    pub cursor: Cursor,
+    /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter queue.
+    pub dead_letter_queue: Option<Destination>,
     /// The acknowledge mode. Default: [`AckMode::Auto`].
     pub acknowledge: AckMode,
     /// Minimum and maximum number of workers. Must be 1 for an unshared topic subscription. Default: 1.
@@ -98,6 +102,8 @@ impl ContainerSettings {
             destination,
             selector: None,
             subscription: SubscriptionKind::Unnamed,
+            cursor: Cursor::default(),
+            dead_letter_queue: None,
             acknowledge: defaults.acknowledge,
             concurrency: defaults.concurrency,
             prefetch,
@@ -159,6 +165,14 @@ impl ContainerSettings {
         overrides
     }
 
+    /// Returns [`Self::redelivery`] for a consumer of `listener`, with what the provider needs for its dead letters.
+    pub(crate) fn consumer_redelivery(&self, listener: &str) -> RedeliveryOverrides {
+        let mut overrides = self.redelivery();
+        overrides.listener = Some(listener.into());
+        overrides.dead_letter_queue = self.dead_letter_queue.clone().map(Arc::new);
+        overrides
+    }
+
     /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic, or the
     /// queue of a virtual topic.
     #[doc(hidden)]
@@ -190,6 +204,8 @@ impl fmt::Debug for ContainerSettings {
             .field("destination", &self.destination)
             .field("selector", &self.selector)
             .field("subscription", &self.subscription)
+            .field("cursor", &self.cursor)
+            .field("dead_letter_queue", &self.dead_letter_queue)
             .field("acknowledge", &self.acknowledge)
             .field("concurrency", &self.concurrency)
             .field("prefetch", &self.prefetch)

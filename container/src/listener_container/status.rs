@@ -49,6 +49,8 @@ pub struct ContainerStatus {
     /// with the settings that would let them pass. Also set while so many messages wait for retries in this process that
     /// the provider takes no others.
     pub held_up: Option<String>,
+    /// Why the provider cannot finish some messages while the others flow, such as a dead letter that the broker refuses.
+    pub stuck: Option<String>,
 }
 
 impl ContainerStatus {
@@ -61,6 +63,7 @@ impl ContainerStatus {
             (*stalled > 0).then(|| format!("{stalled} of {workers} handlers exceeded `stall_threshold`"));
         self.connection_error
             .clone()
+            .or_else(|| self.stuck.clone())
             .or(stall)
             .or_else(|| self.suspended.clone())
             .or_else(|| self.held_up.clone())

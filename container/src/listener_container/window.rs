@@ -8,6 +8,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use corriere_core::client::{Access, Output, OwnedSession, RunTransaction, SessionOwner};
+use corriere_core::provider::ConsumerProblem;
 use corriere_core::{Delivery, Error, MessageId, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
@@ -232,6 +233,11 @@ impl Window {
     /// Returns whether the provider reports that messages which wait for a retry have filled its window.
     pub(super) fn is_full_of_retries(&self) -> bool {
         self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
+    }
+
+    /// Returns what the provider reports about the health of the worker's consumer.
+    pub(super) fn problem(&self) -> Option<ConsumerProblem> {
+        self.machine.try_lock_for(STATUS_TIMEOUT).and_then(|_machine| self.session.problem())
     }
 
     /// Requeues the earlier messages of a worker that has ended. The current one is left for [`Self::take_abandoned`].

@@ -498,7 +498,8 @@ impl Worker {
             .with_adaptive_prefetch(true)
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
-            .with_redelivery(self.shared.settings.redelivery());
+            .with_cursor(self.shared.settings.cursor.clone())
+            .with_redelivery(self.shared.settings.consumer_redelivery(self.shared.listener.id));
         let consumer = match &self.shared.settings.subscription {
             SubscriptionKind::Shared(name) => {
                 session.create_shared_consumer_with(destination, name, &options).await?

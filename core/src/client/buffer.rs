@@ -14,7 +14,7 @@ use super::exception_listener::ExceptionListener;
 use super::slow_consumer::{SlowConsumer, SlowConsumerNotifier};
 use crate::collections::LookupMap;
 use crate::id::SubscriptionId;
-use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
+use crate::provider::{ConsumerProblem, DeliverySink, Dispatch, Event, ProviderError};
 
 /// Routes a connection's deliveries and events to its consumers.
 ///
@@ -142,6 +142,12 @@ impl DeliverySink for Sink {
                     buffer.state.lock().is_full_of_retries = is_full;
                 }
             }
+            Event::HealthChanged { subscription, problem } => {
+                let buffers = self.buffers.read();
+                if let Some(buffer) = buffers.get(&subscription) {
+                    buffer.state.lock().problem = problem;
+                }
+            }
             Event::SlowConsumer { destination, unacknowledged, .. } => {
                 tracing::warn!(
                     %destination, unacknowledged,
@@ -180,6 +186,8 @@ struct BufferState {
     is_complete: bool,
     /// See [`Event::RetryWindowChanged`].
     is_full_of_retries: bool,
+    /// See [`Event::HealthChanged`].
+    problem: Option<ConsumerProblem>,
     close_reason: Option<CloseReason>,
 }
 
@@ -272,6 +280,12 @@ impl Buffer {
         state.is_full_of_retries && state.close_reason.is_none()
     }
 
+    pub(super) fn problem(&self) -> Option<ConsumerProblem> {
+        let state = self.state.lock();
+        // A failed consumer keeps its problem, because a worker may be too busy to learn of the failure.
+        if matches!(state.close_reason, Some(CloseReason::Closed)) { None } else { state.problem.clone() }
+    }
+
     pub(super) fn close_reason(&self) -> Option<CloseReason> {
         self.state.lock().close_reason.clone()
     }
@@ -284,6 +298,7 @@ impl Buffer {
     fn clear(&self) {
         let mut state = self.state.lock();
         state.is_full_of_retries = false;
+        state.problem = None;
         state.queue.clear();
         self.len.store(0, Ordering::Release);
     }

@@ -1,7 +1,7 @@
 //! Connection factories.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::message::Message;
-use crate::provider::{ConnectOptions, Password, PasswordSource, Provider, ProviderError, provider_for};
+use crate::provider::{ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError, SubscriptionKind, provider_for};
 use crate::redelivery::RedeliveryOverrides;
 use crate::time::Clock;
 
@@ -41,6 +41,8 @@ pub struct ConnectionFactory {
     exception_listener: ExceptionListener,
     /// Shared by all clones. The references are weak, because a store publishes through this factory.
     delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
+    /// The provider's answer, which is kept because looking up a provider parses the URL.
+    restricts_property_names: Arc<OnceLock<bool>>,
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -78,6 +80,7 @@ impl ConnectionFactory {
             clock: None,
             exception_listener: ExceptionListener::default(),
             delay_stores: Arc::default(),
+            restricts_property_names: Arc::default(),
         })
     }
 
@@ -323,6 +326,43 @@ impl ConnectionFactory {
             // An embedded broker that is not running is an outage, which an outbox exists to outlast.
             Err(_) => Ok(()),
         }
+    }
+
+    /// Checks a `cursor` that is not the default.
+    ///
+    /// # Errors
+    /// Returns the reason if the broker or the kind of subscription cannot have it.
+    #[doc(hidden)]
+    pub fn check_cursor(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        cursor: &Cursor,
+    ) -> Result<(), String> {
+        match self.provider() {
+            Ok(provider) => provider.check_cursor(destination, cursor)?,
+            // Before it has started, an embedded broker has no provider.
+            Err(_) if self.url.scheme == "vm" => return Err(cursor.refusal()),
+            Err(_) => {}
+        }
+        if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {
+            return Err(format!(
+                "`consumer_group` needs a queue or a named subscription, because each subscriber of `{destination}` \
+                 gets every message; use `queue`, or set `subscription`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// See [`Provider::restricts_property_names`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restricts_property_names(&self) -> bool {
+        if let Some(answer) = self.restricts_property_names.get() {
+            return *answer;
+        }
+        let Ok(provider) = self.provider() else { return true };
+        *self.restricts_property_names.get_or_init(|| provider.restricts_property_names())
     }
 
     /// Returns the factory's options for [`Provider::connect`], with a new connection id.

@@ -27,7 +27,7 @@ pub(crate) use self::url::{FailoverUrl, SCHEME, split_scheme};
 use crate::destination::Destination;
 use crate::message::Message;
 use crate::provider::{
-    Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
+    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Provider, ProviderConnection,
     ProviderError, Receipt,
 };
 use crate::redelivery::RedeliveryPolicy;
@@ -53,6 +53,14 @@ impl Provider for FailoverProvider {
         selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
         self.providers().try_for_each(|provider| provider.check_destination(destination, selector))
+    }
+
+    fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        self.providers().try_for_each(|provider| provider.check_cursor(destination, cursor))
+    }
+
+    fn restricts_property_names(&self) -> bool {
+        self.providers().next().is_none_or(|provider| provider.restricts_property_names())
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {

@@ -6,14 +6,17 @@ mod data;
 mod entries;
 mod error;
 mod headers;
+mod key;
 mod map;
 #[doc(hidden)]
 pub mod modified_utf8;
+mod native;
 mod properties;
 mod property_name;
 mod stream;
 mod value;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use ::bytes::Bytes;
@@ -23,7 +26,9 @@ pub use convert::FromValue;
 pub use data::{BytesBody, BytesReader, BytesWriter};
 pub use error::MessageError;
 pub use headers::{DeliveryMode, Headers, Priority};
+pub use key::group_of_key;
 pub use map::MapBody;
+pub use native::NativeRecord;
 pub use properties::Properties;
 pub use stream::{StreamBody, StreamReader};
 pub use value::Value;
@@ -36,9 +41,6 @@ pub(crate) const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 /// Name of the string property that assigns a message to a message group. A queue delivers all messages of a
 /// group to the same consumer, in order.
 pub const GROUP_ID: &str = "JMSXGroupID";
-/// Name of the property that holds the bytes of a Kafka record's key that is not UTF-8, and so cannot be a [`GROUP_ID`].
-#[doc(hidden)]
-pub const BINARY_KEY: &str = "JMS_CorriereBinaryKey";
 /// Name of the `int` property that holds a message's sequence number within its group. A negative value
 /// closes the group.
 pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
@@ -102,10 +104,28 @@ pub struct Message {
     headers: Headers,
     properties: Properties,
     body: Body,
-    /// A thin pointer, because most messages have no such sections.
-    amqp_sections: Option<Arc<Bytes>>,
+    /// A thin pointer, because most messages have none.
+    original: Option<Arc<Original>>,
     body_is_read_only: bool,
     properties_are_read_only: bool,
+}
+
+/// The parts of a message's encoding at its sender that the headers and properties cannot represent.
+#[derive(Clone, Debug)]
+enum Original {
+    Amqp(Bytes),
+    Native(NativeRecord),
+    /// A record that a send does not clear.
+    KeptNative(NativeRecord),
+}
+
+impl Original {
+    fn size(&self) -> usize {
+        match self {
+            Self::Amqp(sections) => sections.len(),
+            Self::Native(record) | Self::KeptNative(record) => record.size(),
+        }
+    }
 }
 
 impl Message {
@@ -117,7 +137,7 @@ impl Message {
             headers: Headers::default(),
             properties: Properties::default(),
             body,
-            amqp_sections: None,
+            original: None,
             body_is_read_only: false,
             properties_are_read_only: false,
         }
@@ -194,6 +214,21 @@ impl Message {
         Ok(self)
     }
 
+    /// Sets a property whose name need not be a JMS identifier, such as `X-Request-ID`, and whose value may be bytes.
+    /// Kafka, NATS and RabbitMQ send it as a header. A selector cannot refer to such a name.
+    ///
+    /// # Errors
+    /// Fails if the properties are read-only, or if the name is empty or reserved for JMS.
+    pub fn set_header(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
+        if self.properties_are_read_only {
+            return Err(MessageError::NotWriteable { part: "properties" });
+        }
+        let value = value.into();
+        property_name::check_header(name, &value)?;
+        self.properties.set_unchecked(name, value);
+        Ok(self)
+    }
+
     /// Reads a property as `T`, using the [`FromValue`] conversions. Returns `None` if the property is
     /// missing or null. To distinguish a null property from a missing property, read it as [`Value`] or
     /// `Option<_>`.
@@ -216,6 +251,12 @@ impl Message {
     #[inline]
     pub fn group_id(&self) -> Option<&str> {
         if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
+    }
+
+    /// Returns the bytes of the message's group, which are the key of its Kafka record. See [`group_of_key`].
+    #[must_use]
+    pub fn key(&self) -> Option<Cow<'_, [u8]>> {
+        self.group_id().map(key::key_of_group)
     }
 
     /// Returns the [`REPLACE_KEY`] of a message that is being sent, if it has one.
@@ -275,12 +316,42 @@ impl Message {
     /// unchanged. Intended for providers and stores.
     #[must_use]
     pub fn amqp_sections(&self) -> Option<&Bytes> {
-        self.amqp_sections.as_deref()
+        if let Original::Amqp(sections) = self.original.as_deref()? { Some(sections) } else { None }
     }
 
     /// Sets the [original AMQP encoding](Self::amqp_sections). Sending the message through a session clears it.
     pub fn set_amqp_sections(&mut self, sections: Option<Bytes>) {
-        self.amqp_sections = sections.map(Arc::new);
+        self.original = sections.map(|sections| Arc::new(Original::Amqp(sections)));
+    }
+
+    /// Returns the Kafka record or the NATS message that this message was received as.
+    #[must_use]
+    pub fn native_record(&self) -> Option<&NativeRecord> {
+        match self.original.as_deref()? {
+            Original::Native(record) | Original::KeptNative(record) => Some(record),
+            Original::Amqp(_) => None,
+        }
+    }
+
+    /// Sets the [native record](Self::native_record). Intended for providers. Sending the message clears it.
+    pub fn set_native_record(&mut self, record: NativeRecord) {
+        self.original = Some(Arc::new(Original::Native(record)));
+    }
+
+    /// Makes a send of this message keep the raw headers of its [native record](Self::native_record), such as repeated
+    /// ones, except for those whose properties have changed. Use it to pass a record on unaltered.
+    pub fn keep_native_record(&mut self) {
+        if let Some(record) = self.native_record() {
+            self.original = Some(Arc::new(Original::KeptNative(record.clone())));
+        }
+    }
+
+    /// Forgets how the message was received, because it is being sent again.
+    #[inline]
+    pub(crate) fn clear_original(&mut self) {
+        if self.original.as_deref().is_some_and(|original| !matches!(original, Original::KeptNative(_))) {
+            self.original = None;
+        }
     }
 
     /// Returns the body.
@@ -457,7 +528,7 @@ impl Message {
             + text(&self.headers.message_type)
             + self.properties.size()
             + self.body.size()
-            + self.amqp_sections().map_or(0, Bytes::len)
+            + self.original.as_deref().map_or(0, Original::size)
     }
 }
 
@@ -466,7 +537,7 @@ impl PartialEq for Message {
         self.headers == other.headers
             && self.properties == other.properties
             && self.body == other.body
-            && self.amqp_sections == other.amqp_sections
+            && self.amqp_sections() == other.amqp_sections()
     }
 }
 

@@ -37,6 +37,24 @@ pub(super) fn check_value(name: &str, value: &Value) -> Result<(), MessageError>
     }
 }
 
+/// Validates a property that stands for a header of a broker whose names are not restricted to identifiers.
+pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError> {
+    if name.is_empty() || name.starts_with("JMS") {
+        check_name(name)?;
+        return check_value(name, value);
+    }
+    if name.strip_prefix("x-").unwrap_or(name).starts_with("jms-") {
+        return Err(MessageError::name(name, "names that begin with `jms-` or `x-jms-` are reserved"));
+    }
+    if name.contains(char::is_control) {
+        return Err(MessageError::name(name, "it contains a control character"));
+    }
+    if modified_utf8::encoded_len(name) > MAXIMUM_BYTES {
+        return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
+    }
+    if matches!(value, Value::Bytes(_)) { Ok(()) } else { check_value(name, value) }
+}
+
 fn validate_name(name: &str) -> Option<&'static str> {
     // ActiveMQ defines this name, although it is not a valid JMS identifier.
     if name == RETAIN {

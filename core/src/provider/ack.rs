@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::destination::Destination;
 use crate::id::{SubscriptionId, TransactionId};
 use crate::setters::setters;
 
@@ -96,6 +97,9 @@ pub struct Cause {
     pub text: Arc<str>,
     /// The listener that failed, stored in the `dlqListener` property of a dead letter.
     pub listener: Option<Arc<str>>,
+    /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's redelivery policy.
+    #[doc(hidden)]
+    pub dead_letter_queue: Option<Arc<Destination>>,
 }
 
 impl Cause {
@@ -107,7 +111,7 @@ impl Cause {
     /// Creates a cause of kind [`CauseKind::Failure`].
     #[must_use]
     pub fn failure(text: impl Into<Arc<str>>) -> Self {
-        Self { kind: CauseKind::Failure, text: text.into(), listener: None }
+        Self { kind: CauseKind::Failure, text: text.into(), listener: None, dead_letter_queue: None }
     }
 
     /// Creates the cause for the messages of a transaction that could not commit. They are flagged as redelivered,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{AccessCheck, Ack, Cause, MailboxCommand, SubscriptionKind};
+use super::{AccessCheck, Ack, Cause, Cursor, MailboxCommand, SubscriptionKind};
 use crate::destination::Destination;
 use crate::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
@@ -331,6 +331,16 @@ pub struct Subscribe {
     pub is_retroactive: bool,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: Option<RedeliveryOverrides>,
+    /// The consumer group and its start, which have passed [`Provider::check_cursor`](super::Provider::check_cursor).
+    pub cursor: Cursor,
+}
+
+impl Subscribe {
+    /// Returns the dead-letter queue that the consumer has chosen instead of the broker's.
+    #[must_use]
+    pub fn dead_letter_queue(&self) -> Option<&Destination> {
+        self.redelivery.as_ref()?.dead_letter_queue.as_deref()
+    }
 }
 
 /// Flow control for a subscription: the limit on messages dispatched to it.

@@ -30,6 +30,15 @@ pub struct Dispatch {
     pub is_last_attempt: bool,
 }
 
+/// What keeps a consumer from working although its connection is open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConsumerProblem {
+    /// The consumer cannot receive, for this reason.
+    Down(Arc<str>),
+    /// Some messages are stuck, for this reason, and the others flow.
+    Degraded(Arc<str>),
+}
+
 /// An asynchronous notification from the provider.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -93,6 +102,13 @@ pub enum Event {
         subscription: SubscriptionId,
         /// Whether the window is full now.
         is_full: bool,
+    },
+    /// A consumer has a new problem, or no longer has one. The provider keeps trying to recover.
+    HealthChanged {
+        /// The consumer's subscription.
+        subscription: SubscriptionId,
+        /// The problem, or `None` if the consumer is healthy again.
+        problem: Option<ConsumerProblem>,
     },
     /// An XA branch that this connection took part in was committed or rolled back, possibly on another
     /// connection. Only the embedded broker sends this event, which its protocol acceptors use.

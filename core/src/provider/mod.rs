@@ -14,6 +14,7 @@ mod capability;
 mod command;
 mod completion;
 mod connect_options;
+mod cursor;
 mod error;
 mod event;
 mod lag;
@@ -40,8 +41,9 @@ pub use command::{
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
+pub use cursor::{Cursor, StartPosition};
 pub use error::{MemoryHolder, ProviderError};
-pub use event::{Dispatch, Event};
+pub use event::{ConsumerProblem, Dispatch, Event};
 pub use lag::LagGauge;
 pub use mailbox::{
     MAILBOX_STATE_KEY, MAILBOX_TOPIC_PREFIX, MailboxCommand, MailboxContents, MailboxFilter, OpenMailbox,
@@ -80,6 +82,19 @@ pub trait Provider: Debug + Send + Sync {
         _selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
         Ok(())
+    }
+
+    /// Checks, without connecting, a `cursor` that is not the default.
+    ///
+    /// # Errors
+    /// Returns the reason if the broker has no such setting, or cannot use its value for `destination`.
+    fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        Err(cursor.refusal())
+    }
+
+    /// Returns whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
+    fn restricts_property_names(&self) -> bool {
+        true
     }
 
     /// Checks, without connecting, a message that an outbox is about to store and will send later. Its headers are set.

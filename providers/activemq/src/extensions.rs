@@ -188,6 +188,7 @@ pub fn truncate(text: &str) -> &str {
 /// - Delays are in milliseconds.
 /// - The value -1 disables `maximumRedeliveries`, `maximumRedeliveryDelay` or `backOffMultiplier`.
 /// - Only a listener sends `retryScope`, which is `group` or `groupOrConsumer`.
+/// - `listener` names a listener, and `deadLetterQueue` its own dead-letter queue. In both, `%` and `&` are percent-encoded.
 /// - If `extension` is omitted, the prefetch extension is unlimited.
 /// - If a redelivery key is omitted, the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -229,6 +230,8 @@ const MAXIMUM_DELAY: &str = "maximumRedeliveryDelay";
 const BACK_OFF: &str = "backOffMultiplier";
 const JITTER: &str = "collisionAvoidancePercent";
 const NON_BLOCKING: &str = "nonBlockingRedelivery";
+const LISTENER_ID: &str = "listener";
+const DEAD_LETTER_QUEUE: &str = "deadLetterQueue";
 const RETRY_SCOPE: &str = "retryScope";
 const RETRY_SCOPES: [(RetryScope, &str); 2] =
     [(RetryScope::Group, "group"), (RetryScope::GroupOrConsumer, "groupOrConsumer")];
@@ -263,6 +266,8 @@ impl ConsumerExtensions {
             (JITTER, overrides.jitter_percent.map(|percent| percent.to_string())),
             (NON_BLOCKING, overrides.non_blocking.map(|enabled| enabled.to_string())),
             (RETRY_SCOPE, RETRY_SCOPES.iter().find(|it| it.0 == overrides.scope).map(|it| it.1.to_owned())),
+            (LISTENER_ID, overrides.listener.as_deref().map(escape_option)),
+            (DEAD_LETTER_QUEUE, overrides.dead_letter_queue.as_ref().map(|queue| escape_option(queue.name()))),
         ];
         let extensions =
             extensions.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));
@@ -319,6 +324,11 @@ impl ConsumerExtensions {
                 overrides.jitter_percent = Some(percent.ok_or("a percentage from 0 to 100")?);
             }
             NON_BLOCKING => overrides.non_blocking = Some(parse_bool(value)?),
+            LISTENER_ID => overrides.listener = Some(truncate(&unescape_option(value)).into()),
+            DEAD_LETTER_QUEUE => {
+                let queue = corriere_core::Destination::queue(&unescape_option(value));
+                overrides.dead_letter_queue = Some(queue.map_err(|_| "the name of a queue")?.into());
+            }
             RETRY_SCOPE => {
                 let scope = RETRY_SCOPES.iter().find(|(_, name)| *name == value);
                 overrides.scope = scope.ok_or("group or groupOrConsumer")?.0;
@@ -327,12 +337,20 @@ impl ConsumerExtensions {
                 return Err(
                     "extension, defaultPrefetch, maximumRedeliveries, initialRedeliveryDelay, redeliveryDelay, \
                      maximumRedeliveryDelay, backOffMultiplier, collisionAvoidancePercent, nonBlockingRedelivery, \
-                     retryScope, shared or nonDurable",
+                     retryScope, listener, deadLetterQueue, shared or nonDurable",
                 );
             }
         }
         Ok(())
     }
+}
+
+fn escape_option(value: &str) -> String {
+    value.replace('%', "%25").replace('&', "%26")
+}
+
+fn unescape_option(value: &str) -> String {
+    value.replace("%26", "&").replace("%25", "%")
 }
 
 fn format_optional<T>(value: Option<T>, show: impl FnOnce(T) -> String) -> String {

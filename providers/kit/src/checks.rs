@@ -1,7 +1,7 @@
 //! Rejects destinations and messages that need a feature that the provider lacks.
 
 use corriere_core::message::RETAIN;
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::{Capability, ProviderError, Subscribe};
 use corriere_core::{Destination, Message, Schedule, Selector};
 
 use crate::driver::Driver;
@@ -47,6 +47,11 @@ pub(crate) fn destination<D: Driver>(
         return driver.check_destination(destination);
     };
     Err(invalid_destination(destination, &format!("the {} provider does not support {feature}", D::NAME)))
+}
+
+pub(crate) fn subscription<D: Driver>(driver: &D, subscribe: &Subscribe) -> Result<(), ProviderError> {
+    destination(driver, &subscribe.destination, subscribe.selector.as_ref())?;
+    subscribe.dead_letter_queue().map_or(Ok(()), |queue| destination(driver, queue, None))
 }
 
 pub(crate) fn send<D: Driver>(driver: &D, to: &Destination, message: &Message) -> Result<(), ProviderError> {

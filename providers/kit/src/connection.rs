@@ -96,8 +96,7 @@ impl<D: Driver> ProviderConnection for Connection<D> {
             return self.send(send).unwrap_or_else(|error| Receipt::ready(Err(error)));
         }
         if let Command::OpenSubscription(subscribe) = &command
-            && let Err(error) =
-                checks::destination(&*self.driver, &subscribe.destination, subscribe.selector.as_ref())
+            && let Err(error) = checks::subscription(&*self.driver, subscribe)
         {
             return Receipt::ready(Err(error));
         }

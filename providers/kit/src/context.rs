@@ -1,7 +1,9 @@
 //! The state that the tasks of a provider connection share.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use corriere_core::Destination;
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, SHARED_CLIENT_ID, SubscriptionKind,
@@ -23,6 +25,8 @@ pub struct Context {
     /// The token that is cancelled when the connection has ended. Cancellation aborts every task.
     pub(crate) ended: CancellationToken,
     tasks: TaskTracker,
+    /// The errors with which the broker has ended receivers that it had let open.
+    refusals: Mutex<HashMap<Destination, String>>,
 }
 
 impl Context {
@@ -31,8 +35,8 @@ impl Context {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Arc<Self> {
-        let (closing, ended, tasks) = Default::default();
-        Arc::new(Self { broker, options, sink: Mutex::new(Some(sink)), closing, ended, tasks })
+        let (closing, ended, tasks, refusals) = Default::default();
+        Arc::new(Self { broker, options, sink: Mutex::new(Some(sink)), closing, ended, tasks, refusals })
     }
 
     /// Returns the connection's id, client id, credentials and TLS files.
@@ -89,6 +93,17 @@ impl Context {
         if let Some(sink) = &*self.sink.lock() {
             sink.notify(event);
         }
+    }
+
+    /// Keeps the next receiver of `destination` from looking healthy until it is refused too.
+    pub(crate) fn remember_refusal(&self, destination: &Destination, error: &ProviderError) {
+        if !destination.is_temporary() {
+            self.refusals.lock().insert(destination.clone(), error.to_string());
+        }
+    }
+
+    pub(crate) fn take_refusal(&self, destination: &Destination) -> Option<String> {
+        self.refusals.lock().remove(destination)
     }
 
     /// Ends the connection if `error` says that it is lost.

@@ -1,20 +1,30 @@
 //! Addresses the dead letter of a failed message.
 
+use corriere_core::dead_letter::{self, SUBSCRIPTION};
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Clock, Destination, Message, dead_letter};
+use corriere_core::{Clock, Destination, Message};
 
 use crate::checks::invalid_destination;
+use crate::subscription::Subscription;
 
-/// Returns the dead-letter queue of `source`, and the copy of `message` to send there.
+/// Returns the dead-letter queue for a message from `source`, and the copy of `message` to send there.
 pub(crate) fn build(
+    subscription: &Subscription,
     source: &Destination,
     message: &Message,
     cause: &Cause,
     failures: u32,
 ) -> Result<(Destination, Message), ProviderError> {
-    let name = format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
-    let queue = Destination::queue(&name).map_err(|error| invalid_destination(source, &error.to_string()))?;
+    let queue = match cause.dead_letter_queue.as_deref() {
+        Some(named) => named.clone(),
+        None => dead_letter::default_queue(source).map_err(|error| invalid_destination(source, &error.to_string()))?,
+    };
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
+    if let Some(name) = subscription.kind.name()
+        && !dead_letter::is_returning(message, source, cause)
+    {
+        letter.properties_mut_unchecked().set_unchecked(SUBSCRIPTION, (&**name).into());
+    }
     Ok((queue, letter))
 }

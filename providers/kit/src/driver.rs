@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Capability, ProviderError, SubscriptionKind};
+use corriere_core::provider::{Capability, Cursor, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
@@ -54,6 +54,15 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// Returns [`ProviderError::InvalidDestination`] if the broker cannot represent the name.
     fn check_destination(&self, _destination: &Destination) -> Result<(), ProviderError> {
         Ok(())
+    }
+
+    /// Checks a listener's `consumer_group` and `start_position` at startup, and before each subscription that has one.
+    /// Override this method if the receiver follows [`Subscription::cursor`].
+    ///
+    /// # Errors
+    /// Returns the reason and the remedy. By default, both settings are refused.
+    fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        Err(cursor.refusal())
     }
 
     /// Checks, without a connection, a message that an outbox will send later. Apply the checks of [`Link::encode`], and
@@ -232,6 +241,11 @@ pub trait Receiver: Send + 'static {
     /// process. The kit then calls [`Self::record_attempt`], and [`Self::postpone`] instead of [`Self::retry_later`].
     /// Default: `false`.
     const STORES_ATTEMPTS: bool = false;
+
+    /// Whether the receiver calls [`Health::confirm`](crate::Health::confirm) every few seconds, even while the window is
+    /// full. After 10 s without that, its listener is down. After 30 s without an answer, the kit ends the connection. Set
+    /// it unless the client library notices every way in which a consumer can stall. Default: `false`.
+    const CONFIRMS_HEALTH: bool = false;
 
     /// How long the kit keeps messages that no local consumer needs. The delay lets a closed consumer's handler finish,
     /// and lets a worker reopen its consumer without a requeue. Default: 5 s.

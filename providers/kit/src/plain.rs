@@ -4,7 +4,7 @@
 //! and other clients can ignore and omit them.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -55,17 +55,88 @@ pub struct Record {
     pub payload: Bytes,
 }
 
+/// The changes that turn the raw headers of a received record into those of an altered copy.
+#[derive(Clone, Debug, Default)]
+pub struct Amendment {
+    /// The names of the raw headers to leave out.
+    pub removed: Vec<String>,
+    /// The headers to append, which follow the rules of [`Record::headers`].
+    pub added: Vec<(Cow<'static, str>, String)>,
+}
+
 /// Encodes everything but the delivery count of `message`.
 #[must_use]
 pub fn encode(message: &Message) -> Record {
-    let mut writer = HeaderWriter::default();
-    for (name, value) in message.properties().iter() {
-        writer.write(name, format_value(value));
+    encode_with(HeaderWriter::default(), message)
+}
+
+/// Like [`encode`], for a broker whose headers can hold anything. It leaves text as it is, and also bytes that are UTF-8.
+/// The caller should replace the value of any other bytes property with the bytes themselves.
+#[must_use]
+pub fn encode_verbatim(message: &Message) -> Record {
+    encode_with(HeaderWriter { is_verbatim: true, ..HeaderWriter::default() }, message)
+}
+
+fn encode_with(mut writer: HeaderWriter, message: &Message) -> Record {
+    writer.write_headers(message);
+    writer.write_text(BODY_TYPE, body_type(message.body()));
+    Record { headers: writer.finish(), payload: payload(message.body()) }
+}
+
+/// Returns how to change the `raw` headers, which a provider has decoded as `original`, so that they decode as `changed`.
+/// What is the same in both messages stays as it was, even if it is repeated, null or malformed.
+#[must_use]
+pub fn amend<'a>(
+    raw: impl IntoIterator<Item = (&'a str, &'a [u8])>,
+    original: &Message,
+    changed: &Message,
+) -> Amendment {
+    let raw = Vec::from_iter(raw);
+    let find = |wanted: &str| raw.iter().rfind(|(name, _)| *name == wanted).map(|(_, value)| *value);
+    let describe = |message: &Message| {
+        let mut writer = HeaderWriter::default();
+        writer.write_headers(message);
+        writer.write_text(BODY_TYPE, body_type(message.body()));
+        writer.into_entries()
+    };
+    let (mut before, mut after) = (describe(original), describe(changed));
+    if changed.original_destination().is_some() {
+        // The ids of a dead letter are still those that were written for its source.
+        after.remove(DESTINATION);
+        after.extend(before.get_key_value(DESTINATION).map(|(name, entry)| (name.clone(), entry.clone())));
+    } else {
+        before.remove(DESTINATION);
     }
-    writer.write_jms_headers(message.headers());
-    let (body_type, payload) = encode_body(message.body());
-    writer.write_text(BODY_TYPE, body_type);
-    Record { headers: writer.finish(), payload }
+    if find(MESSAGE_ID).is_none() && find(DESTINATION).is_none() {
+        // The provider has derived these from the record's position, which the copy does not share.
+        for name in [MESSAGE_ID, DESTINATION, TIMESTAMP].into_iter().filter(|name| find(name).is_none()) {
+            before.remove(name);
+        }
+    }
+
+    let mut amendment = Amendment::default();
+    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let differing: BTreeSet<&str> =
+        names.into_iter().filter(|name| before.get(*name) != after.get(*name)).map(|name| &**name).collect();
+    let old_types = find(HEADER_TYPES).and_then(|types| str::from_utf8(types).ok()).unwrap_or_default();
+    let is_kept = |entry: &&str| entry.split_once('=').is_some_and(|(name, _)| !differing.contains(name));
+    let mut types = Vec::from_iter(old_types.split(',').filter(is_kept).map(str::to_owned));
+    for &name in &differing {
+        // Another client does not escape its names.
+        let unescaped = percent_decode_str(name).decode_utf8_lossy();
+        amendment.removed.extend((unescaped != name).then(|| unescaped.into_owned()));
+        amendment.removed.push(name.to_owned());
+        if let Some((type_name, text)) = after.get(name) {
+            types.extend(type_name.map(|type_name| format!("{name}={type_name}")));
+            amendment.added.push((name.to_owned().into(), text.clone()));
+        }
+    }
+    let types = types.join(",");
+    if types != old_types {
+        amendment.removed.push(HEADER_TYPES.to_owned());
+        amendment.added.extend((!types.is_empty()).then_some((HEADER_TYPES.into(), types)));
+    }
+    amendment
 }
 
 /// Decodes a message. This cannot fail, because whatever is malformed remains a string or bytes.
@@ -84,7 +155,7 @@ pub fn decode<'a>(
         let (_, value) = *headers.iter().rfind(|(name, _)| *name == wanted)?;
         str::from_utf8(value).ok()
     };
-    let types: HashMap<_, _> =
+    let types: BTreeMap<_, _> =
         find(HEADER_TYPES).unwrap_or_default().split(',').filter_map(|entry| entry.split_once('=')).collect();
 
     let mut jms_headers = Headers { destination: Some(destination), ..Headers::default() };
@@ -126,6 +197,74 @@ pub fn decode<'a>(
     message
 }
 
+/// Decodes a series of messages. Most have the same headers as their predecessor, apart from the id and the time, and
+/// can then share its properties.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    /// The names and the values of the previous message's other headers.
+    headers: Vec<(String, Vec<u8>)>,
+    /// The previous message without its body, and the declared or guessed type of that body.
+    previous: Option<(Message, String)>,
+}
+
+impl Decoder {
+    /// Returns what [`decode`] would.
+    #[must_use]
+    pub fn decode(&mut self, destination: &Destination, headers: &[(&str, &[u8])], payload: &[u8]) -> Message {
+        if let Some(message) = self.decode_similar(destination, headers, payload) {
+            return message;
+        }
+        let message = decode(destination.clone(), headers.iter().copied(), payload);
+        self.previous = None;
+        // Otherwise an id or a time has become a preserved id or a property.
+        let is_regular = message.headers().preserved_id.is_none()
+            && [MESSAGE_ID, TIMESTAMP].iter().all(|name| message.properties().get(name).is_none());
+        if is_regular {
+            self.remember(&message, headers);
+        }
+        message
+    }
+
+    fn remember(&mut self, message: &Message, headers: &[(&str, &[u8])]) {
+        // The buffers are reused, because a series may never repeat its headers.
+        self.headers.resize_with(headers.len(), Default::default);
+        for ((name, value), (new_name, new_value)) in self.headers.iter_mut().zip(headers) {
+            (*new_name).clone_into(name);
+            (*new_value).clone_into(value);
+        }
+        let declared = headers.iter().rfind(|(name, _)| *name == BODY_TYPE);
+        let declared = declared.and_then(|(_, value)| str::from_utf8(value).ok());
+        let body_type = declared.unwrap_or_else(|| guess_body_type(message.properties()));
+        let mut template = Message::new(Body::Empty);
+        *template.headers_mut() = message.headers().clone();
+        *template.properties_mut_unchecked() = message.properties().clone();
+        self.previous = Some((template, body_type.to_owned()));
+    }
+
+    fn decode_similar(&self, destination: &Destination, headers: &[(&str, &[u8])], payload: &[u8]) -> Option<Message> {
+        let (previous, body_type) = self.previous.as_ref()?;
+        if headers.len() != self.headers.len() || previous.headers().destination.as_ref() != Some(destination) {
+            return None;
+        }
+        let mut jms_headers = previous.headers().clone();
+        for (&(name, value), (previous_name, previous_value)) in headers.iter().zip(&self.headers) {
+            if name != previous_name {
+                return None;
+            }
+            match name {
+                MESSAGE_ID => jms_headers.message_id = Some(str::from_utf8(value).ok()?.parse().ok()?),
+                TIMESTAMP => jms_headers.timestamp = Timestamp(str::from_utf8(value).ok()?.parse().ok()?),
+                _ if value != previous_value.as_slice() => return None,
+                _ => {}
+            }
+        }
+        let mut message = Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
+        *message.headers_mut() = jms_headers;
+        *message.properties_mut_unchecked() = previous.properties().clone();
+        Some(message)
+    }
+}
+
 fn guess_body_type(properties: &Properties) -> &'static str {
     let media = properties.get(Properties::CONTENT_TYPE).and_then(Value::as_str).unwrap_or_default();
     if media.starts_with("text/") || media.contains("json") || media.contains("xml") {
@@ -137,15 +276,33 @@ fn guess_body_type(properties: &Properties) -> &'static str {
 
 #[derive(Default)]
 struct HeaderWriter {
+    is_verbatim: bool,
     headers: Vec<(Cow<'static, str>, String)>,
-    types: Vec<String>,
+    /// The index and the type of each header that is not a plain string.
+    types: Vec<(usize, &'static str)>,
 }
 
 impl HeaderWriter {
-    fn write(&mut self, name: &str, (type_name, text): (&str, String)) {
+    fn write_headers(&mut self, message: &Message) {
+        for (name, value) in message.properties().iter() {
+            match value {
+                Value::String(text) if self.is_verbatim => {
+                    self.headers.push((name.to_owned().into(), String::from(&**text)));
+                }
+                Value::Bytes(bytes) if self.is_verbatim => match str::from_utf8(bytes) {
+                    Ok(text) => self.write(name, ("utf8-bytes", text.to_owned())),
+                    Err(_) => self.headers.push((name.to_owned().into(), String::new())),
+                },
+                _ => self.write(name, format_value(value)),
+            }
+        }
+        self.write_jms_headers(message.headers());
+    }
+
+    fn write(&mut self, name: &str, (type_name, text): (&'static str, String)) {
         let escaped = Cow::from(percent_encode(name.as_bytes(), ESCAPED_IN_NAMES));
         if type_name != "string" || escaped != name {
-            self.types.push(format!("{escaped}={type_name}"));
+            self.types.push((self.headers.len(), type_name));
         }
         self.headers.push((Cow::Owned(escaped.into_owned()), text));
     }
@@ -183,9 +340,18 @@ impl HeaderWriter {
 
     fn finish(mut self) -> Vec<(Cow<'static, str>, String)> {
         if !self.types.is_empty() {
-            self.headers.push((Cow::Borrowed(HEADER_TYPES), self.types.join(",")));
+            let entries = self.types.iter().map(|(index, type_name)| format!("{}={type_name}", self.headers[*index].0));
+            let list = Vec::from_iter(entries).join(",");
+            self.headers.push((Cow::Borrowed(HEADER_TYPES), list));
         }
         self.headers
+    }
+
+    /// Returns the type, if it must be listed, and the text of each header by its name.
+    fn into_entries(self) -> BTreeMap<Cow<'static, str>, (Option<&'static str>, String)> {
+        let types = BTreeMap::from_iter(self.types);
+        let headers = self.headers.into_iter().enumerate();
+        headers.map(|(index, (name, text))| (name, (types.get(&index).copied(), text))).collect()
     }
 }
 
@@ -244,26 +410,39 @@ fn parse_value(type_name: &str, text: &str) -> Option<Value> {
         "double" => Value::Double(text.parse().ok()?),
         "string" => Value::String(text.into()),
         "escaped" => Value::String(percent_decode_str(text).decode_utf8().ok()?.into()),
+        "utf8-bytes" => Value::Bytes(Bytes::copy_from_slice(text.as_bytes())),
         "bytes" => Value::Bytes(percent_decode_str(text).collect()),
         _ => return None,
     })
 }
 
-/// Returns the name of the body's type, and the payload.
-fn encode_body(body: &Body) -> (&'static str, Bytes) {
+fn body_type(body: &Body) -> &'static str {
     match body {
-        Body::Empty => ("empty", Bytes::new()),
-        Body::Text(None) => ("null-text", Bytes::new()),
-        Body::Text(Some(text)) => ("text", Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(text)))),
-        Body::Bytes(body) => ("bytes", body.as_bytes().clone()),
-        Body::Object(body) => ("object", body.as_bytes().clone()),
+        Body::Empty => "empty",
+        Body::Text(None) => "null-text",
+        Body::Text(Some(_)) => "text",
+        Body::Bytes(_) => "bytes",
+        Body::Object(_) => "object",
+        Body::Map(_) => "map",
+        Body::Stream(_) => "stream",
+    }
+}
+
+/// Returns the [`Record::payload`] for `body`.
+#[must_use]
+pub fn payload(body: &Body) -> Bytes {
+    match body {
+        Body::Empty | Body::Text(None) => Bytes::new(),
+        Body::Text(Some(text)) => Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(text))),
+        Body::Bytes(body) => body.as_bytes().clone(),
+        Body::Object(body) => body.as_bytes().clone(),
         Body::Map(map) => {
             let entries = Vec::from_iter(map.iter().map(|(name, value)| (name, format_value(value))));
-            ("map", serde_json::json!(entries).to_string().into())
+            serde_json::json!(entries).to_string().into()
         }
         Body::Stream(stream) => {
             let items = Vec::from_iter(stream.iter().map(format_value));
-            ("stream", serde_json::json!(items).to_string().into())
+            serde_json::json!(items).to_string().into()
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
 };
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
@@ -62,6 +62,14 @@ impl<D: Driver> Provider for KitProvider<D> {
         selector: Option<&Selector>,
     ) -> Result<(), ProviderError> {
         checks::destination(&*self.0, destination, selector)
+    }
+
+    fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        self.0.check_cursor(destination, cursor)
+    }
+
+    fn restricts_property_names(&self) -> bool {
+        false
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {

@@ -3,13 +3,14 @@
 //! Many brokers count every requeue as a delivery, even if the message was only prefetched. The local consumers
 //! therefore share one [`Receiver`], so that messages move between the workers of a listener without a requeue.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, AckKind, Command, Confirmation, Confirmer, Event, ProviderError, Receipt, Subscribe,
+    Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt, Subscribe,
     SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
@@ -34,7 +35,8 @@ type WindowOf<L> = Window<<<L as Link>::Receiver as Receiver>::Tag>;
 /// What a source consumes. Consumers with the same key share a source.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum SourceKey {
-    Queue(Destination),
+    /// A queue, and the consumer group that a consumer has named.
+    Queue(Destination, Option<Arc<str>>),
     Named(SubscriptionKind),
     Private(SubscriptionId),
 }
@@ -46,7 +48,7 @@ impl SourceKey {
         } else if subscribe.destination.is_topic() {
             Self::Private(subscribe.subscription)
         } else {
-            Self::Queue(subscribe.destination.clone())
+            Self::Queue(subscribe.destination.clone(), subscribe.cursor.group.clone())
         }
     }
 }
@@ -98,6 +100,7 @@ impl<R: Send + 'static> Source<R> {
         let destination = config.subscription.destination.clone();
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
+        let watchdog = config.subscription.health.clone().watch(L::Receiver::CONFIRMS_HEALTH);
         let mut task = Task {
             config,
             receiver,
@@ -105,14 +108,21 @@ impl<R: Send + 'static> Source<R> {
             confirmers: Vec::new(),
             finished: Vec::new(),
             dead_letters: JoinSet::new(),
+            stuck_letters: BTreeMap::new(),
+            reported_letters: None,
             stopping: CancellationToken::new(),
             release_at: None,
             extend_at: None,
         };
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
+        let running = ended.child_token();
+        let watching = running.clone();
+        context.spawn(async move { _ = watching.run_until_cancelled(watchdog).await });
         context.spawn_tracked(async move {
-            match task.run(&mut commands).await {
+            let result = task.run(&mut commands).await;
+            running.cancel();
+            match result {
                 Ok(()) => task.close().await,
                 Err(error) => task.fail(error, commands).await,
             }
@@ -143,6 +153,8 @@ impl<R: Send + 'static> Source<R> {
 /// The result of one attempt to publish the dead letter of the message with this arrival number.
 enum DeadLetterOutcome {
     Done(u64),
+    Failed(u64, ProviderError),
+    /// The pause after a failure has ended.
     Retry(u64),
     /// The source is stopping, and returns the original to the broker.
     Abandoned,
@@ -157,6 +169,10 @@ struct Task<L: Link> {
     /// The finished consumers that have not been reported yet.
     finished: Vec<SubscriptionId>,
     dead_letters: JoinSet<DeadLetterOutcome>,
+    /// The latest error of each dead letter that has not been sent yet, by arrival.
+    stuck_letters: BTreeMap<u64, ProviderError>,
+    /// The oldest of these that health knows of, and whether the window was full.
+    reported_letters: Option<(u64, bool)>,
     /// The token that is cancelled when no more commands can arrive.
     stopping: CancellationToken,
     /// The time at which to release what the local consumers do not need. Set only while there is a surplus.
@@ -169,6 +185,8 @@ impl<L: Link> Task<L> {
     async fn run(&mut self, commands: &mut Requests<L>) -> Result<(), ProviderError> {
         // Without its first consumer, the source would release whatever arrives.
         let Some(first) = commands.recv().await else { return Ok(()) };
+        let health = self.config.subscription.health.clone();
+        health.step();
         self.execute(first).await?;
         loop {
             self.flush().await?;
@@ -179,20 +197,30 @@ impl<L: Link> Task<L> {
             }
             let wakeup =
                 [self.window.next_wakeup(), self.release_at, self.extend_at].into_iter().flatten().min();
+            let mut first = None;
+            health.step();
             tokio::select! {
                 request = commands.recv(), if is_open => match request {
-                    Some(request) => self.execute(request).await?,
+                    Some(request) => first = Some(request),
                     None => self.stopping.cancel(),
                 },
                 result = self.receiver.receive(&mut self.window), if is_open => result?,
                 () = ready(()), if has_work => {}
                 Some(outcome) = self.dead_letters.join_next() => match outcome {
-                    Ok(DeadLetterOutcome::Done(arrival)) => self.window.backlog.finish_dead_letter(arrival),
+                    Ok(DeadLetterOutcome::Done(arrival)) => {
+                        self.stuck_letters.remove(&arrival);
+                        self.window.backlog.finish_dead_letter(arrival);
+                    }
+                    Ok(DeadLetterOutcome::Failed(arrival, error)) => self.retry_dead_letter(arrival, error),
                     Ok(DeadLetterOutcome::Retry(arrival)) => self.publish_dead_letter(arrival),
                     Ok(DeadLetterOutcome::Abandoned) => {}
                     Err(_) => return Err(ProviderError::ConnectionLost),
                 },
                 () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => {}
+            }
+            health.step();
+            if let Some(request) = first {
+                self.execute(request).await?;
             }
             // A receiver that is always ready must not starve the runtime's other tasks.
             consume_budget().await;
@@ -218,6 +246,7 @@ impl<L: Link> Task<L> {
             return self.config.context.fail(&error.to_string());
         }
         // The broker rejected the consumer, for example because of a missing permission. Reconnecting would not help.
+        self.config.context.remember_refusal(&self.config.subscription.destination, &error);
         for subscription in self.window.subscriptions() {
             self.finished.push(subscription);
             self.config.context.notify(Event::SubscriptionEnded { subscription, error: error.clone() });
@@ -248,6 +277,9 @@ impl<L: Link> Task<L> {
                 return Ok(());
             }
         };
+        if let Command::OpenSubscription(subscribe) = &command {
+            self.config.subscription.health.add_consumer(subscribe.subscription);
+        }
         if let Command::MarkDelivered { subscription, number } = command
             && L::Receiver::STORES_ATTEMPTS
             && let Some(message) = self.window.starting_redelivery(subscription, number)
@@ -299,6 +331,7 @@ impl<L: Link> Task<L> {
         self.receiver.adjust(&mut self.window).await?;
         self.deliver();
         self.set_timers();
+        self.report_stuck_letters();
         self.report(self.is_idle());
         for confirmer in self.confirmers.drain(..) {
             confirmer.confirm(Ok(Confirmation::Done));
@@ -411,6 +444,7 @@ impl<L: Link> Task<L> {
     fn report(&mut self, is_idle: bool) {
         // The router no longer listens if the connection is closing.
         for subscription in self.finished.drain(..) {
+            self.config.subscription.health.remove_consumer(subscription);
             let _ = self.config.reports.send(Report::Finished(subscription));
         }
         if is_idle {
@@ -418,14 +452,52 @@ impl<L: Link> Task<L> {
         }
     }
 
+    /// Tells health about the oldest dead letter that cannot be sent. Such letters can fill the window.
+    fn report_stuck_letters(&mut self) {
+        let oldest = self.stuck_letters.first_key_value();
+        let state = oldest.map(|(arrival, _)| (*arrival, self.window.is_full()));
+        if state == self.reported_letters {
+            return;
+        }
+        self.reported_letters = state;
+        let Subscription { destination, health, .. } = &self.config.subscription;
+        health.set_dead_letters(oldest.map(|(_, error)| {
+            let reason = format!("cannot dead-letter a message from `{destination}`: {error}").into();
+            if self.window.is_full() { ConsumerProblem::Down(reason) } else { ConsumerProblem::Degraded(reason) }
+        }));
+    }
+
+    fn retry_dead_letter(&mut self, arrival: u64, error: ProviderError) {
+        if !self.stuck_letters.contains_key(&arrival) {
+            tracing::warn!(%error, "cannot dead-letter a message; retrying");
+        }
+        self.stuck_letters.insert(arrival, error);
+        // The reason may have changed.
+        self.reported_letters = None;
+        self.report_stuck_letters();
+        let stopping = self.stopping.clone();
+        self.dead_letters.spawn(async move {
+            match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
+                Some(()) => DeadLetterOutcome::Retry(arrival),
+                None => DeadLetterOutcome::Abandoned,
+            }
+        });
+    }
+
     /// Starts to publish a copy of a failed message. The original is acknowledged once the broker has confirmed it.
     fn publish_dead_letter(&mut self, arrival: u64) {
         // The message is missing if it has been revoked.
-        let Some((entry, cause)) = self.window.backlog.dead_letter(arrival) else { return };
+        let Some((entry, cause)) = self.window.backlog.dead_letter(arrival) else {
+            self.stuck_letters.remove(&arrival);
+            return;
+        };
         let SourceConfig { link, publisher, subscription, .. } = &self.config;
         let message = &entry.incoming.message;
-        if !message.headers().is_persistent() || subscription.destination.is_temporary() {
-            if message.headers().is_expired(Clock::system().now()) {
+        let is_expired = message.headers().is_expired(Clock::system().now());
+        // Such a message, for example a late reply, would have ended with its subscription anyway.
+        let is_obsolete = is_expired && subscription.is_private() && cause.dead_letter_queue.is_none();
+        if !message.headers().is_persistent() || subscription.destination.is_temporary() || is_obsolete {
+            if is_expired {
                 DiscardReason::Expired.record(&subscription.destination, 1);
             } else {
                 DiscardReason::Undeliverable.count(1);
@@ -439,7 +511,7 @@ impl<L: Link> Task<L> {
             return;
         }
         let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
-        let letter = dead_letter::build(source, message, cause, entry.attempts.failures());
+        let letter = dead_letter::build(subscription, source, message, cause, entry.attempts.failures());
         let encoded = letter.and_then(|(destination, letter)| {
             let record = link.encode_dead_letter(&destination, &letter, &entry.incoming.tag)?;
             Ok(Outgoing { record, destination, serial_producer: None })
@@ -451,17 +523,13 @@ impl<L: Link> Task<L> {
             }),
             Err(error) => confirmer.confirm(Err(error)),
         }
-        let (stopping, source, cause) = (self.stopping.clone(), source.clone(), cause.text.clone());
+        let (source, cause) = (source.clone(), cause.text.clone());
         self.dead_letters.spawn(async move {
-            let Err(error) = receipt.await else {
-                tracing::warn!(destination = %source, cause = &*cause, "moved a message to its dead-letter queue");
-                return DeadLetterOutcome::Done(arrival);
-            };
-            tracing::warn!(%error, "cannot dead-letter a message; retrying");
-            match stopping.run_until_cancelled(sleep(DEAD_LETTER_RETRY_INTERVAL)).await {
-                Some(()) => DeadLetterOutcome::Retry(arrival),
-                None => DeadLetterOutcome::Abandoned,
+            if let Err(error) = receipt.await {
+                return DeadLetterOutcome::Failed(arrival, error);
             }
+            tracing::warn!(destination = %source, cause = &*cause, "moved a message to its dead-letter queue");
+            DeadLetterOutcome::Done(arrival)
         });
     }
 }

@@ -1,7 +1,9 @@
 //! The description of what a receiver consumes.
 
-use corriere_core::provider::{LagGauge, SubscriptionKind};
+use corriere_core::provider::{Cursor, LagGauge, SubscriptionKind};
 use corriere_core::{Destination, Selector};
+
+use crate::health::Health;
 
 /// A queue or a topic subscription to consume.
 #[derive(Clone, Debug)]
@@ -26,6 +28,13 @@ pub struct Subscription {
     pub no_local: bool,
     /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from any task.
     pub lag: LagGauge,
+    /// The consumer group and its start, if they have passed [`Driver::check_cursor`](crate::Driver::check_cursor). A
+    /// [private](Self::is_private) subscription has no group.
+    pub cursor: Cursor,
+    /// The dead-letter queue that the first consumer has named. The kit addresses the letters.
+    pub dead_letter_queue: Option<Destination>,
+    /// Where the receiver reports whether it can work.
+    pub health: Health,
 }
 
 impl Subscription {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Clock, Connection, Destination, Error, Message, Session};
+use corriere_core::{Clock, Connection, Destination, ConnectionFactory, Error, Message, Selector, Session};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -24,7 +24,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// The task exits when its connection is lost or the router is dropped.
 pub(super) struct ReplyRouter {
     sessions: Arc<SessionPool>,
-    /// The fixed reply queue, or `None` to use a temporary queue.
+    /// The fixed reply queue or topic, or `None` to use a temporary queue.
     fixed_queue: Option<Destination>,
     waiters: Arc<Waiters>,
     consumer: Mutex<Option<ReplyConsumer>>,
@@ -45,8 +45,8 @@ enum Status {
 impl ReplyRouter {
     pub(super) fn new(sessions: Arc<SessionPool>, fixed_queue: Option<Destination>) -> Self {
         Self {
+            fixed_queue: fixed_queue.map(|queue| shareable(sessions.factory(), queue)),
             sessions,
-            fixed_queue,
             waiters: Arc::new(Waiters::new()),
             consumer: Mutex::default(),
             closing: Notify::new(),
@@ -102,11 +102,11 @@ impl ReplyRouter {
     /// loss.
     ///
     /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects
-    /// after each failure and never returns.
+    /// after each failure and never returns. A topic does not keep the replies meanwhile.
     pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> Error {
         loop {
             let error = consumer.failure().await;
-            if self.fixed_queue.is_none() {
+            if self.fixed_queue.as_ref().is_none_or(Destination::is_topic) {
                 return error;
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
@@ -159,8 +159,7 @@ impl ConsumerTask {
         let session = sessions.dedicated_session().await?;
         if let Some(queue) = fixed_queue {
             // The selector leaves the replies for other templates and application instances in the queue.
-            let selector = format!("JMSCorrelationID LIKE '{}%'", self.waiters.prefix);
-            return self.consume(&session, &queue, &selector).await;
+            return self.consume(&session, &queue, &selector(&self.waiters.prefix)).await;
         }
         let queue = session.create_temporary_queue().await?;
         let result = self.consume(&session, &queue, "").await;
@@ -179,6 +178,23 @@ impl ConsumerTask {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the selector for the replies whose correlation id begins with `prefix`.
+fn selector(prefix: &str) -> String {
+    format!("JMSCorrelationID LIKE '{prefix}%'")
+}
+
+/// Returns `queue` if the broker can leave the replies for others in it, or else the topic of the same name.
+fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
+    let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix"))) else {
+        return queue;
+    };
+    let can_filter = |destination: &Destination| provider.check_destination(destination, Some(&selector)).is_ok();
+    match Destination::topic(queue.name()) {
+        Ok(topic) if !can_filter(&queue) && can_filter(&topic) => topic,
+        _ => queue,
     }
 }
 

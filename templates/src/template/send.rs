@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
-use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY};
+use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE, REPLACE_KEY, group_of_key};
 use corriere_core::{
     Body, Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions,
     Session, Value,
@@ -124,7 +124,8 @@ impl<'a, D> SendBuilder<'a, D> {
         self
     }
 
-    /// Sets a property of the message.
+    /// Sets a property of the message. On Corriere and ActiveMQ, the name must be a JMS identifier. On the other brokers,
+    /// it can be any header's name, such as `X-Request-ID`, and the value can be bytes.
     pub fn property(mut self, name: &'a str, value: impl Into<Value>) -> Self {
         self.properties.push((name, value.into()));
         self
@@ -133,6 +134,11 @@ impl<'a, D> SendBuilder<'a, D> {
     /// Sets the message group (`JMSXGroupID`). A queue delivers each group to one consumer at a time, in order.
     pub fn group(self, id: impl AsRef<str>) -> Self {
         self.property(GROUP_ID, id.as_ref())
+    }
+
+    /// Sets the key of a Kafka record, which can be any bytes. It is the message's [group](Self::group) on every broker.
+    pub fn key(self, key: impl AsRef<[u8]>) -> Self {
+        self.group(group_of_key(key.as_ref()))
     }
 
     /// Marks the message as the last of its [group](Self::group). Once the message is acknowledged, the
@@ -294,7 +300,12 @@ impl<'a, D> SendBuilder<'a, D> {
     ) -> Result<Prepared, TemplateError> {
         let message = Arc::make_mut(&mut shared);
         for (name, value) in &self.properties {
-            message.set_property(name, value.clone())?;
+            if let Err(error) = message.set_property(name, value.clone()) {
+                if self.template.connection_factory().restricts_property_names() {
+                    return Err(error.into());
+                }
+                message.set_header(name, value.clone())?;
+            }
         }
         if let Some(schedule) = &self.schedule {
             schedule.apply_to(message);

@@ -117,6 +117,9 @@ impl JmsTemplateBuilder {
     ///
     /// A fixed queue survives a connection failure, so pending requests keep waiting for their replies while
     /// the template reconnects. Any number of templates and application instances can share the queue.
+    ///
+    /// A broker that cannot filter a queue, such as Kafka or NATS, gets the replies on the topic of the same name. Each
+    /// template reads them all and keeps its own. A connection failure then fails the pending requests.
     pub fn reply_destination(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.reply_destination = Some(destination.into());
         self

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
     Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
     provider_for,
@@ -163,6 +163,7 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     }
 }
 

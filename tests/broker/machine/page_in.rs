@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId};
-use corriere_core::provider::{AcknowledgeMode, Command, Credit, Subscribe, SubscriptionKind};
+use corriere_core::provider::{Cursor, AcknowledgeMode, Command, Credit, Subscribe, SubscriptionKind};
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
 use corriere_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
@@ -75,6 +75,7 @@ impl Fixture {
             kind: SubscriptionKind::Unnamed,
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         })))
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
 use corriere_core::message::FORWARDED_FROM;
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Dispatch, SendMessage, Subscribe,
     SubscriptionKind,
 };
@@ -201,6 +201,7 @@ impl Harness {
             kind: durable_name.map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable),
             is_retroactive: false,
             redelivery: Some(policy.clone().into()),
+            cursor: Cursor::default(),
         };
         self.submit(connection, request_id, Command::OpenSubscription(Box::new(subscribe)))
     }

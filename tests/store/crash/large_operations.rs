@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
@@ -215,6 +215,7 @@ impl History {
             kind,
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         };
         self.submit(connection, Command::OpenSubscription(Box::new(subscribe)), Change::default());
         self.run_until_idle();

@@ -18,7 +18,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, MailboxCommand, MailboxFilter,
     OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind,
 };
@@ -311,6 +311,7 @@ impl History {
             },
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         };
         self.call(connection, Command::OpenSubscription(Box::new(subscribe)));
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{ConnectionId, ProducerId, SessionId, SubscriptionId, TransactionId};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
     Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
@@ -102,6 +102,7 @@ impl Client {
             kind: SubscriptionKind::Durable(name.into()),
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         };
         self.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
         Ok(subscription)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, Capability, Command, ConnectOptions, Credit, DeliverySink, Dispatch, Event,
     ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
 };
@@ -169,6 +169,7 @@ impl Endpoint {
             kind,
             // A failed link is not the message's fault, so it must never cause a dead letter.
             redelivery: Some(RedeliveryOverrides::default().with_maximum_redeliveries(None)),
+            cursor: Cursor::default(),
         }))))
     }
 

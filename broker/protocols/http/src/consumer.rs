@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, Cause, Command, ConnectOptions, Credit, Dispatch, Event, Provider, ProviderError, Receipt,
     Subscribe, SubscriptionKind,
 };
@@ -76,6 +76,7 @@ impl Consumer {
             // A released message must be available to any later request.
             redelivery: Some(RedeliveryOverrides::default().with_non_blocking(true)),
             destination,
+            cursor: Cursor::default(),
         };
         upstream.submit(Command::OpenSubscription(Box::new(subscribe))).await?;
         Ok(Self {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, Command, Confirmation, Credit, Dispatch, Event, Receipt, SendMessage, Subscribe,
     SubscriptionKind,
 };
@@ -242,6 +242,7 @@ impl Session {
             kind: SubscriptionKind::Unnamed,
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         }));
         if let Err(error) = self.login.upstream.submit(command).await {
             return Rejection::from_provider(error).map(Some);

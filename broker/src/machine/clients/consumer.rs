@@ -238,6 +238,11 @@ impl Consumer {
         self.is_closed && !self.has_unacked() && self.reserved.is_empty()
     }
 
+    /// Returns the dead-letter queue that the consumer has named.
+    pub(crate) fn dead_letter_queue(&self) -> Option<&Destination> {
+        self.subscribe.dead_letter_queue()
+    }
+
     pub(crate) fn receives_from(&self, queue: QueueKey) -> bool {
         self.sources.contains_key(&queue)
     }

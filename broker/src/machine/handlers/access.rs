@@ -3,6 +3,7 @@
 use corriere_core::provider::{AccessCheck, Cause, Event};
 
 use crate::internal::public_name;
+use crate::machine::clients::Consumer;
 use crate::machine::ids::{ConnectionKey, ConsumerKey};
 use crate::machine::state::Machine;
 
@@ -21,7 +22,8 @@ impl Machine {
         }
     }
 
-    /// Ends an open consumer or browser unless `access` permits reading its destination.
+    /// Ends an open consumer or browser unless `access` permits reading its destination, and writing to the
+    /// dead-letter queue that it has named.
     fn end_if_denied(&mut self, key: ConsumerKey, access: &dyn AccessCheck) {
         let destination = if let Some(consumer) = self.clients.consumer(key)
             && !consumer.is_closed()
@@ -39,12 +41,18 @@ impl Machine {
             Some(mut filters) => filters.try_for_each(|it| access.check_read(&it.settings.topic)),
             None => access.check_read(destination),
         };
+        let mut cause = "the consumer lost its read permission";
+        let checked = checked.and_then(|()| {
+            cause = "the consumer lost the write permission for its dead-letter queue";
+            let queue = self.clients.consumer(key).and_then(Consumer::dead_letter_queue);
+            queue.map_or(Ok(()), |queue| access.check_write(queue))
+        });
         let Err(error) = checked else { return };
         let event = Event::SubscriptionEnded { subscription: key.1, error };
         self.context.effects().notifications.push((key.0, event));
         if !self.clients.close_browser(key) {
             self.flag_possibly_delivered(key);
-            self.abort_consumer(key, &Cause::failure("the consumer lost its read permission"));
+            self.abort_consumer(key, &Cause::failure(cause));
         }
     }
 }

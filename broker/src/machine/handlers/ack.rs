@@ -68,7 +68,7 @@ impl Machine {
                 if let Some(entry) = machine.destinations.entry_mut(at) {
                     entry.count_failure();
                 }
-                machine.dead_letter(at, cause);
+                machine.dead_letter(at, &machine.redelivery_policy(key, at).attribute(cause));
                 machine.hold_ack_for_page_in(at, request);
             }),
             AckKind::Undeliverable { reason } => {
@@ -76,7 +76,8 @@ impl Machine {
                 self.for_each_unacked(key, range, Consumer::recall, |machine, at| {
                     machine.clear_attempt(key, at);
                     machine.unmark(key, at);
-                    machine.handle_undeliverable(at, &cause, &machine.redelivery_policy(key, at));
+                    let policy = machine.redelivery_policy(key, at);
+                    machine.handle_undeliverable(at, &policy.attribute(&cause), &policy);
                 });
             }
             AckKind::Redelivered { delay, cause } => {

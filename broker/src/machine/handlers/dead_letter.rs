@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
-use corriere_core::{DiscardReason, RedeliveryPolicy};
+use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{EnqueueReason, RemoveReason};
 
 use crate::machine::budget::{COPY_COST, TIMER_COST};
@@ -23,7 +23,7 @@ impl Machine {
     /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter
     /// queue of a chain, it is parked instead: it stays there but is no longer delivered.
     pub(super) fn dead_letter(&mut self, at: EntryKey, cause: &Cause) {
-        let Some(entry) = self.dlq_entry(at) else { return self.move_to_dlq(at, Some(cause)) };
+        let Some(entry) = self.dlq_entry(at, cause) else { return self.move_to_dlq(at, Some(cause)) };
         entry.park();
         self.requeue_changed(at, None);
     }
@@ -32,13 +32,17 @@ impl Machine {
     /// requeues the message with a delay instead.
     pub(super) fn handle_undeliverable(&mut self, at: EntryKey, cause: &Cause, policy: &RedeliveryPolicy) {
         let now = self.context.now();
-        let Some(entry) = self.dlq_entry(at) else { return self.move_to_dlq(at, Some(cause)) };
+        let Some(entry) = self.dlq_entry(at, cause) else { return self.move_to_dlq(at, Some(cause)) };
         entry.delay_undeliverable(policy, now);
         self.requeue_changed(at, None);
     }
 
-    /// Returns the entry at `at` if it is in a dead-letter queue that has no dead-letter queue of its own.
-    fn dlq_entry(&mut self, at: EntryKey) -> Option<&mut Entry> {
+    /// Returns the entry at `at` if it is in a dead-letter queue that has no dead-letter queue of its own, and its
+    /// consumer has named none either.
+    fn dlq_entry(&mut self, at: EntryKey, cause: &Cause) -> Option<&mut Entry> {
+        if cause.dead_letter_queue.is_some() {
+            return None;
+        }
         self.destinations.queue(at.queue).filter(|queue| queue.policy().is_final_dlq())?;
         self.destinations.entry_mut(at)
     }
@@ -71,6 +75,10 @@ impl Machine {
         let origin = queue.source_of(entry);
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
         let dlq = match failure {
+            Some(Cause { dead_letter_queue: Some(named), .. }) => {
+                let is_kept = queue.policy().keeps_dead_letter(&origin, entry.message().is_persistent());
+                is_kept.then(|| Destination::clone(named))
+            }
             Some(_) => queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate),
             None => queue.expiry_queue(&origin, entry.message().is_persistent()),
         };

@@ -24,8 +24,8 @@ enum RunEnd {
     /// This consumer can take no more messages.
     Saturated(ConsumerKey),
     Expired(EntryKey),
-    /// This message was already past its redelivery limit when it was recovered.
-    Exhausted(EntryKey),
+    /// This message was already past its redelivery limit, which this consumer has set, when it was recovered.
+    Exhausted(EntryKey, ConsumerKey),
 }
 
 impl Machine {
@@ -111,10 +111,10 @@ impl Machine {
                 Some(RunEnd::Saturated(key)) => _ = self.sync_dispatcher(key),
                 Some(RunEnd::Expired(_)) if self.destinations.is_being_replaced(queue_key) => break true,
                 Some(RunEnd::Expired(at)) => self.on_expiry(at),
-                Some(RunEnd::Exhausted(at)) => {
+                Some(RunEnd::Exhausted(at, key)) => {
                     let cause =
                         Cause::failure("the consumer's process terminated while handling the message");
-                    self.dead_letter(at, &cause);
+                    self.dead_letter(at, &self.redelivery_policy(key, at).attribute(&cause));
                 }
             }
         };
@@ -162,7 +162,7 @@ impl Machine {
                 return Some(RunEnd::Expired(queue_key.at(position)));
             }
             if entry.is_recovered() && consumer.policy(queue_key)?.is_exhausted(entry.failed_deliveries()) {
-                return Some(RunEnd::Exhausted(queue_key.at(position)));
+                return Some(RunEnd::Exhausted(queue_key.at(position), key));
             }
             let dispatch = consumer.dispatch(queue, position, &mut self.marks)?;
             let wants_more = consumer.wants_new_messages();

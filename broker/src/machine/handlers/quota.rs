@@ -114,7 +114,7 @@ impl Machine {
     }
 
     /// Creates and charges those of `destinations` that do not exist: all of them or none.
-    fn create_charged(
+    pub(super) fn create_charged(
         &mut self,
         connection: ConnectionKey,
         destinations: impl Iterator<Item = Destination>,

@@ -61,7 +61,7 @@ impl Machine {
             self.store_delivery_state(at);
         }
         if is_exhausted {
-            self.dead_letter(at, failure.cause);
+            self.dead_letter(at, &failure.policy.attribute(failure.cause));
         } else if is_paged_out {
             self.requeue(at, reserve_for);
         } else {

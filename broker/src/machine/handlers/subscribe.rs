@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Event, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::quota::Resource;
-use corriere_core::{Destination, DiscardReason, Selector, SessionId};
+use corriere_core::{Destination, DiscardReason, Selector, SessionId, dead_letter};
 use corriere_store::{StoreError, StoreOperation, SubscriptionName};
 
 use super::routing::check_physical;
@@ -47,6 +47,12 @@ impl Machine {
             SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
+        if let Some(queue) = subscribe.dead_letter_queue() {
+            dead_letter::check_queue(queue)?;
+            self.destinations.check_declared(queue)?;
+            // The client chooses the name, so its quota must pay for the queue.
+            self.create_charged(connection, [queue.clone()].into_iter())?;
+        }
         self.check_search_cost(destination)?;
         let matched = self.destinations.matching_queues(destination);
         let matches = matched.len().max(usize::from(self.destinations.find(destination).is_some()));

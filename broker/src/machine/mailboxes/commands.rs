@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::advisory::is_advisory_topic;
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, Credit, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
     SubscriptionKind,
 };
@@ -388,5 +388,6 @@ fn subscription(
         kind,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     }
 }

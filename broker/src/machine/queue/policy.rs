@@ -126,8 +126,13 @@ impl Policy {
         [&name, SHARED_DLQ].into_iter().find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
     }
 
+    /// Returns whether a failed message from `source` is worth a dead letter.
+    pub(crate) fn keeps_dead_letter(&self, source: &Destination, is_persistent: bool) -> bool {
+        !source.is_temporary() && (is_persistent || self.dead_letter_non_persistent)
+    }
+
     fn dlq_name(&self, template: &str, source: &Destination, is_persistent: bool) -> Option<String> {
-        if source.is_temporary() || !(is_persistent || self.dead_letter_non_persistent) {
+        if !self.keeps_dead_letter(source, is_persistent) {
             return None;
         }
         let source = format!("{}{}", if source.is_topic() { "topic." } else { "" }, source.name());

@@ -1,7 +1,7 @@
 //! The keys that identify a message and its group in the database.
 
 pub use corriere_core::identity::MESSAGE_KEY;
-use corriere_core::message::{BINARY_KEY, GROUP_ID};
+use corriere_core::message::GROUP_ID;
 use corriere_core::{Message, identity};
 use sha2::{Digest, Sha256};
 use sqlx::Row;
@@ -14,12 +14,10 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
     identity::of(message).map(bounded)
 }
 
-/// Returns the key of the rows that must be published in order with `message`: those of its group or binary key, or else
+/// Returns the key of the rows that must be published in order with `message`: those of its group, or else
 /// those of its `sender`. The key is empty if it has neither.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
-    let binary_key = || message.properties().get(BINARY_KEY).map(ToString::to_string);
     property(message, GROUP_ID)
-        .or_else(binary_key)
         .as_deref()
         .or(sender)
         .map(|group| scoped(message, group))

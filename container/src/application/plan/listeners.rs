@@ -78,6 +78,12 @@ impl fmt::Display for PlannedListener {
         if let Some(destination) = &settings.send_to {
             write!(f, ", replies to {destination}")?;
         }
+        if let Some(group) = &settings.cursor.group {
+            write!(f, ", consumer group `{group}`")?;
+        }
+        if let Some(queue) = &settings.dead_letter_queue {
+            write!(f, ", dead letters to {queue}")?;
+        }
         write!(f, ", container `{container}`, connection factory `{connection_factory}`")
     }
 }
@@ -255,6 +261,7 @@ impl Planner<'_> {
         settings.recovery_interval = config.recovery_interval;
         settings.maximum_recovery_interval = config.maximum_recovery_interval;
         settings.options = config.options.clone();
+        self.resolve_broker_names(listener, table, &mut settings);
         Some(PlannedListener {
             listener: listener.clone(),
             container,

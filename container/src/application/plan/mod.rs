@@ -2,6 +2,7 @@
 //! same errors.
 
 pub(super) mod beans;
+mod broker_names;
 pub(super) mod check;
 mod converter_stub;
 pub(super) mod converters;

@@ -49,6 +49,18 @@ pub struct ListenerOptions {
     /// the table retries for about a day, without blocking.
     #[key(inherited)]
     pub redelivery: RedeliveryOverrides,
+    /// The queue for the messages that the listener gives up on, instead of the broker's dead-letter queue.
+    /// `{destination}` and `{listener}` stand for the name of the listener's destination and for its id.
+    #[key(expects = "a queue name", equivalent = "`DeadLetterPublishingRecoverer`")]
+    pub dead_letter_queue: Option<Setting<String>>,
+    /// The Kafka consumer group or the NATS consumer of a queue or a named subscription. It can contain `{destination}`
+    /// and `{listener}`. Other brokers refuse it.
+    #[key(expects = "a name", equivalent = "`@KafkaListener(groupId)`")]
+    pub consumer_group: Option<Setting<String>>,
+    /// Where a new Kafka consumer group or NATS consumer starts: `"earliest"`, `"latest"` or a time such as
+    /// `"2026-01-31T08:00:00Z"`. Other brokers refuse it.
+    #[key(expects = "\"earliest\", \"latest\" or a time", equivalent = "`auto.offset.reset`")]
+    pub start_position: Option<Setting<String>>,
     /// Limits the message rate of a listener, across all of its workers.
     pub rate_limit: Option<RateLimitSettings>,
     /// Pauses a listener after consecutive failures.

@@ -240,9 +240,7 @@ pub fn set_send_headers(
     options: &SendOptions,
     now: Timestamp,
 ) {
-    if message.amqp_sections().is_some() {
-        message.set_amqp_sections(None);
-    }
+    message.clear_original();
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());

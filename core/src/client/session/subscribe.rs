@@ -9,10 +9,11 @@ use super::adaptive_prefetch::AdaptivePrefetch;
 use super::flush_timer::FlushTimer;
 use super::settlement::DeliveryTracker;
 use super::{Access, Session};
+use crate::dead_letter;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
-use crate::provider::{Capability, Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
+use crate::provider::{Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind};
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::setters::setters;
@@ -54,6 +55,8 @@ pub struct ConsumerOptions {
     pub selector: Option<Selector>,
     /// Overrides for the redelivery policy. They take precedence over the options of the connection URL.
     pub redelivery: Option<RedeliveryOverrides>,
+    /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
+    pub cursor: Cursor,
 }
 
 impl ConsumerOptions {
@@ -63,6 +66,7 @@ impl ConsumerOptions {
         with_no_local(no_local: bool);
         with_selector(selector: impl Into<Option<Selector>>);
         with_redelivery(redelivery: impl Into<Option<RedeliveryOverrides>>);
+        with_cursor(cursor: Cursor);
     }
 }
 
@@ -209,6 +213,14 @@ impl Session {
             self.check_supported(Capability::RetroactiveConsumers)?;
         }
         let factory = inner.connection.factory();
+        if !options.cursor.is_default() {
+            factory
+                .check_cursor(destination, &kind, &options.cursor)
+                .map_err(|reason| Error::IllegalState { operation, reason })?;
+        }
+        if let Some(queue) = options.redelivery.as_ref().and_then(|it| it.dead_letter_queue.as_deref()) {
+            dead_letter::check_queue(queue)?;
+        }
         let is_durable = kind.is_durable();
         let mut configured = options.prefetch.or(destination.consumer_prefetch());
         let limit = factory.configured_prefetch(destination, is_durable);
@@ -255,6 +267,7 @@ impl Session {
                 (Some(own), Some(base)) => Some(own.or(base)),
                 (own, base) => own.as_ref().or(base).cloned(),
             },
+            cursor: options.cursor.clone(),
         };
         let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
         opened.await.map_err(|error| Error::from_provider(operation, error))?;

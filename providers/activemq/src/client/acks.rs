@@ -49,8 +49,8 @@ impl State {
                 self.send_acks(id, &ranges, &AckTemplate::new(AckType::Expired), wants_response)
             }
             AckKind::Poison { cause } => {
-                let ranges = self.subscription(id)?.settle(first, last);
-                self.send_poison_acks(id, &ranges, &cause, wants_response)
+                let ranges = self.subscription(id)?.poison(first, last);
+                self.dead_letter(id, &ranges, &cause, wants_response)
             }
             AckKind::Undeliverable { reason } => {
                 let ranges = self.subscription(id)?.skip(first, last);
@@ -70,7 +70,7 @@ impl State {
                     let template = AckTemplate { cause, ..AckTemplate::new(AckType::Redelivered) };
                     self.send_acks(id, released.returned.as_slice(), &template, wants_response)
                 } else {
-                    self.send_poison_acks(id, &released.exhausted, &cause, wants_response)
+                    self.dead_letter(id, &released.exhausted, &cause, wants_response)
                 }
             }
             AckKind::Delivered => self.mark_delivered(id, last, false)?,
@@ -105,7 +105,13 @@ impl State {
         Ok(receipt)
     }
 
-    fn send_poison_acks(
+    /// Leaves `ranges` to the broker's dead-letter queue, and sends the letters for the consumer's own.
+    fn dead_letter(&mut self, id: SubscriptionId, ranges: &[AckRange], cause: &Cause, wants_response: bool) -> Receipt {
+        let receipt = self.send_poison_acks(id, ranges, cause, wants_response);
+        self.send_dead_letters(id, cause).unwrap_or(receipt)
+    }
+
+    pub(super) fn send_poison_acks(
         &mut self,
         id: SubscriptionId,
         ranges: &[AckRange],

@@ -97,7 +97,7 @@ impl State {
 mod tests {
     use corriere_core::Destination;
     use corriere_core::id::{SessionId, SubscriptionId};
-    use corriere_core::provider::{Command, Credit, Subscribe, SubscriptionKind};
+    use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind};
 
     use super::*;
     use crate::client::mock_broker::MockBroker;
@@ -119,6 +119,7 @@ mod tests {
             kind: SubscriptionKind::Durable("audit".into()),
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         }))
     }
 

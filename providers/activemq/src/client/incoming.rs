@@ -1,7 +1,7 @@
 //! Handles commands received from the broker.
 
 use corriere_core::id::SubscriptionId;
-use corriere_core::provider::{Confirmation, Event};
+use corriere_core::provider::{Cause, Confirmation, Event};
 
 use super::error::{RequestContext, to_provider_error};
 use super::responses::ResponseStatus;
@@ -97,12 +97,14 @@ impl State {
         }
         let failures = u32::try_from(dispatch.redelivery_counter).unwrap_or(0);
         match message.to_core(ConversionLimits::default()) {
-            Ok(_) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
-                let ack = single_ack(dispatch, message);
-                self.reject_message(
-                    ack,
-                    &format!("redelivery limit exceeded after {failures} failed deliveries"),
-                );
+            Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
+                let reason = format!("redelivery limit exceeded after {failures} failed deliveries");
+                if subscription.sends_letter_of(&converted) {
+                    subscription.push_rejected(message.message_id.clone().unwrap_or_default(), converted, failures);
+                    drop(self.send_dead_letters(id, &Cause::failure(reason)));
+                } else {
+                    self.reject_message(single_ack(dispatch, message), &reason);
+                }
             }
             Ok(converted) => {
                 let message_id = message.message_id.clone().unwrap_or_default();

@@ -42,6 +42,7 @@ pub mod backlog;
 mod commands;
 mod connect;
 mod connection;
+mod dead_letters;
 mod dispatch;
 mod durable;
 mod error;

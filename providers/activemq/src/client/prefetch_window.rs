@@ -111,7 +111,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use corriere_core::id::SessionId;
-    use corriere_core::provider::{Command, Credit, Subscribe, SubscriptionKind};
+    use corriere_core::provider::{Command, Credit, Cursor, Subscribe, SubscriptionKind};
 
     use super::*;
     use crate::client::mock_broker::{Client, MockBroker, MockPeer};
@@ -144,6 +144,7 @@ mod tests {
             kind: SubscriptionKind::Unnamed,
             is_retroactive: false,
             redelivery: None,
+            cursor: Cursor::default(),
         })));
         let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };
         let extensions = ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();

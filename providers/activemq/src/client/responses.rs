@@ -67,6 +67,7 @@ impl State {
                 self.unconfirmed_send_windows -= 1;
                 Confirmation::Done
             }
+            PendingAction::LetterSent(letter) => return self.on_letter_sent(&letter, confirmer, &outcome),
             PendingAction::SubscriptionOpened(subscription) => {
                 self.on_subscription_opened(subscription, confirmer, outcome);
                 return;

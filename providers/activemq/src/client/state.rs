@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use corriere_core::TransactionId;
+use corriere_core::{Clock, TransactionId};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
-    BranchRequest, Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ListedSubscription,
+    BranchRequest, Capabilities, Capability, Cause, Confirmation, Confirmer, Dispatch, Event, ListedSubscription,
     ProviderError, Receipt,
 };
 use tokio::time::Instant;
@@ -75,6 +75,9 @@ pub(super) struct State {
     pub(super) peer: Peer,
     /// A random number that distinguishes the ids of this connection's resends from those of earlier connections.
     pub(super) resend_salt: u64,
+    /// The sequence number of the latest dead letter that the client has sent itself. It starts at the time of the
+    /// connection, because a `failover:` connection keeps its id, and the broker would drop a repeated number.
+    pub(super) letters_sent: u64,
     outbox: Arc<Outbox<Outgoing>>,
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
@@ -118,6 +121,14 @@ pub(super) struct TransactedAcks {
     pub(super) arrivals: Vec<u64>,
 }
 
+/// A message whose dead letter the broker has not confirmed yet.
+#[derive(Debug)]
+pub(super) struct PendingLetter {
+    pub(super) subscription: SubscriptionId,
+    pub(super) arrival: u64,
+    pub(super) cause: Cause,
+}
+
 /// A request that is awaiting its response.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
@@ -134,6 +145,7 @@ pub(super) enum PendingAction {
     /// Completes a transacted send that was made synchronous for backpressure, because the preceding
     /// asynchronous sends and this send together reached `MAX_ASYNC_SEND_BYTES`.
     SendWindowEnded,
+    LetterSent(Box<PendingLetter>),
     SubscriptionOpened(SubscriptionId),
     TransactionEnded {
         acknowledged: Vec<TransactedAcks>,
@@ -176,6 +188,7 @@ impl State {
         Self {
             peer,
             resend_salt: RandomState::new().hash_one(last_command_id),
+            letters_sent: Clock::system().now().0.saturating_mul(1_000),
             outbox,
             last_command_id,
             pending: HashMap::new(),

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
@@ -154,6 +154,7 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
     let info = peer.next().await;
@@ -462,6 +463,7 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
     let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };

@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::checks::invalid_destination;
 use crate::context::Context;
-use crate::driver::Link;
+use crate::driver::{Link, Receiver};
+use crate::health::Health;
 use crate::publisher::Publisher;
 use crate::source::{Report, Source, SourceConfig, SourceKey};
 use crate::subscription::Subscription;
@@ -107,6 +108,8 @@ impl<L: Link> Subscriptions<L> {
             return Err(self
                 .context
                 .subscription_in_use(&new.kind, "a consumer with a different topic or selector"));
+        } else if first.cursor.group != new.cursor.group {
+            return Err(self.context.subscription_in_use(&new.kind, "a consumer with a different `consumer_group`"));
         } else if new.is_exclusive && !first.is_exclusive {
             return Err(invalid_destination(
                 &new.destination,
@@ -138,6 +141,9 @@ impl<L: Link> Subscriptions<L> {
             selector: subscribe.selector.clone(),
             no_local: subscribe.no_local,
             lag: LagGauge::register(&subscribe.destination, &subscribe.kind),
+            cursor: subscribe.cursor.clone(),
+            dead_letter_queue: subscribe.dead_letter_queue().cloned(),
+            health: Health::new(&self.context, &subscribe.destination, L::Receiver::CONFIRMS_HEALTH),
         };
         let receiver = self.link.subscribe(&subscription).await?;
         let config = SourceConfig {
@@ -229,7 +235,7 @@ impl<L: Link> Subscriptions<L> {
             // An error means that the source has stopped consuming.
             let _ = receipt.await;
         } else {
-            self.stop_and_wait(&SourceKey::Queue(destination.clone())).await;
+            self.stop_and_wait(&SourceKey::Queue(destination.clone(), None)).await;
         }
         self.link.delete_temporary(destination).await?;
         self.temporaries.remove(destination);

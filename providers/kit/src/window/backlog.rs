@@ -35,6 +35,10 @@ impl<T> Entry<T> {
         &self.incoming
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.place, Place::Failed)
+    }
+
     pub(super) fn delivery_count(&self) -> u32 {
         self.attempts.delivery_count().max(1 + u32::from(self.incoming.is_redelivered))
     }
@@ -279,6 +283,28 @@ impl<T> Backlog<T> {
     /// Removes the ready and the delayed messages whose tags match, and returns them with their current counts.
     pub(super) fn withdraw(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
         let entries = self.extract_deliverable(|message| matches(&message.tag));
+        self.give_back(entries)
+    }
+
+    /// Removes the ready messages that arrived after all of their key's failed and `dispatched` messages. Any other one
+    /// would be overtaken.
+    pub(super) fn take_followers<'a>(&mut self, dispatched: impl Iterator<Item = &'a Entry<T>>) -> Vec<Incoming<T>>
+    where
+        T: 'a,
+    {
+        let mut latest = HashMap::new();
+        let mut note = |entry: &Entry<T>| {
+            if let Some(key) = entry.incoming.key {
+                let arrival = latest.entry(key).or_insert(entry.arrival);
+                *arrival = entry.arrival.max(*arrival);
+            }
+        };
+        dispatched.for_each(&mut note);
+        self.entries().filter(|entry| entry.has_failed()).for_each(note);
+        let follows = |entry: &Entry<T>| {
+            entry.incoming.key.and_then(|key| latest.get(&key)).is_some_and(|arrival| *arrival < entry.arrival)
+        };
+        let entries = self.ready.extract_if(.., |_, entry| follows(entry)).map(|(_, entry)| entry).collect();
         self.give_back(entries)
     }
 

@@ -127,6 +127,19 @@ impl<T> Consumer<T> {
         }
     }
 
+    /// Settles the usual ack, which covers the oldest messages, without moving each of them to `delivered` first.
+    fn finish_prefetched(&mut self, ack: &Ack, backlog: &mut Backlog<T>) {
+        if self.delivered.range(ack.first..).next().is_some() {
+            return;
+        }
+        while self.prefetched.front().is_some_and(|(number, _)| (ack.first..=ack.last).contains(number))
+            && let Some((_, entry)) = self.prefetched.pop_front()
+        {
+            self.prefetched_bytes -= entry.bytes;
+            backlog.finish(entry);
+        }
+    }
+
     fn close(&mut self, backlog: &mut Backlog<T>) {
         self.is_open = false;
         self.recall(backlog);
@@ -183,7 +196,7 @@ impl<T> Window<T> {
                         if consumer.policy.is_exhausted(entry.attempts.failures()) {
                             let cause =
                                 Cause::failure("the session closed without acknowledging the message");
-                            self.backlog.reject(entry, cause);
+                            self.backlog.reject(entry, consumer.policy.attribute(&cause));
                         } else {
                             self.backlog.make_ready(entry);
                         }
@@ -240,6 +253,9 @@ impl<T> Window<T> {
 
     fn settle(&mut self, ack: &Ack, now: Instant) {
         let Some(consumer) = self.consumers.get_mut(&ack.subscription) else { return };
+        if ack.kind == AckKind::Standard {
+            consumer.finish_prefetched(ack, &mut self.backlog);
+        }
         consumer.mark_delivered(ack.last);
         if matches!(ack.kind, AckKind::Redelivered { .. }) {
             consumer.recall(&mut self.backlog);
@@ -257,25 +273,25 @@ impl<T> Window<T> {
                 for entry in entries {
                     let expiration = entry.incoming.message.headers().expiration.unwrap_or_default();
                     let cause = format!("expired {:?} ago", Clock::system().now().since(expiration));
-                    self.backlog.reject(entry, Cause::failure(cause));
+                    self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
                 }
             }
             AckKind::Poison { cause } => {
                 for mut entry in entries {
                     entry.attempts.count_failure();
-                    self.backlog.reject(entry, cause.clone());
+                    self.backlog.reject(entry, consumer.policy.attribute(cause));
                 }
             }
             AckKind::Undeliverable { reason } => {
                 for entry in entries {
-                    self.backlog.reject(entry, Cause::failure(Arc::clone(reason)));
+                    self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(Arc::clone(reason))));
                 }
             }
             AckKind::Redelivered { delay, cause } => {
                 for mut entry in entries {
                     let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
                     let Some(default_delay) = outcome.delay() else {
-                        self.backlog.reject(entry, cause.clone());
+                        self.backlog.reject(entry, consumer.policy.attribute(cause));
                         continue;
                     };
                     let due = now + delay.unwrap_or(default_delay).min(MAX_DELAY);
@@ -384,7 +400,7 @@ impl<T> Window<T> {
         let failures = entry.attempts.failures();
         if consumer.policy.is_exhausted(entry.incoming.failures) {
             let cause = format!("the message was delivered {failures} times; it may crash its consumers");
-            return self.backlog.reject(entry, Cause::failure(cause));
+            return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
         let crashes = match entry.incoming.crashes {
             Some(crashes) => crashes,
@@ -395,7 +411,7 @@ impl<T> Window<T> {
             self.has_removed_suspect = true;
             let cause =
                 format!("{} requeued the message {failures} times; it may crash its consumers", self.broker);
-            return self.backlog.reject(entry, Cause::failure(cause));
+            return self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
         // The message has failed in another receiver, and this consumer inherits the rest of its delay.
         if let Some(due) = entry.incoming.retry_at {

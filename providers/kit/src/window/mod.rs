@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Dispatch, Event, Subscribe};
-use corriere_core::{ConnectionId, Destination, Message, Selector, SubscriptionId};
+use corriere_core::{ConnectionId, Destination, Message, RedeliveryPolicy, Selector, SubscriptionId};
 use tokio::time::Instant;
 
 use self::backlog::Backlog;
@@ -87,6 +87,8 @@ impl<T> Incoming<T> {
 pub struct Window<T> {
     broker: &'static str,
     selector: Option<Selector>,
+    /// The policy of the first consumer, for the dead letters that no consumer has seen.
+    first_policy: RedeliveryPolicy,
     /// The connection whose messages a `no_local` subscriber skips.
     skipped_sender: Option<ConnectionId>,
     consumers: BTreeMap<SubscriptionId, Consumer<T>>,
@@ -113,6 +115,7 @@ impl<T> Window<T> {
         Self {
             broker,
             selector: subscribe.selector.clone(),
+            first_policy: subscribe.redelivery.clone().unwrap_or_default().apply_to(&RedeliveryPolicy::default()),
             skipped_sender: no_local.then(|| connection.clone()),
             consumers: BTreeMap::new(),
             is_held_up: false,
@@ -144,8 +147,9 @@ impl<T> Window<T> {
     }
 
     /// Moves a message to its dead-letter queue without delivering it.
-    pub fn dead_letter(&mut self, incoming: Incoming<T>, cause: Cause) {
+    pub fn dead_letter(&mut self, incoming: Incoming<T>, mut cause: Cause) {
         let entry = self.backlog.admit(incoming);
+        cause = self.first_policy.attribute(&cause);
         self.backlog.reject(entry, cause);
     }
 
@@ -169,6 +173,36 @@ impl<T> Window<T> {
     /// Returns the keys whose further messages would have to wait in the window, in no particular order.
     pub fn busy_keys(&self) -> impl Iterator<Item = u64> {
         self.backlog.keys.keys().copied().filter(|key| self.consumer_for(Some(*key)).is_none())
+    }
+
+    /// Returns `true` if a message with `key` would go to a consumer at once.
+    #[must_use]
+    pub fn has_demand_for(&self, key: u64) -> bool {
+        !self.is_held_up && self.consumer_for(Some(key)).is_some()
+    }
+
+    /// Returns `true` if a message with `key` awaits its redelivery or is being dead-lettered.
+    #[must_use]
+    pub fn has_failed(&self, key: u64) -> bool {
+        self.backlog.keys.get(&key).is_some_and(|state| state.failed > 0)
+    }
+
+    /// Takes back the messages that wait for their key, if they have filled the window and keep other keys from idle
+    /// consumers. The receiver must push them again, in their order and before any later message with the same key.
+    pub fn take_followers(&mut self) -> Vec<Incoming<T>> {
+        if !self.backlog.is_full() || !self.backlog.has_ready() || self.is_held_up || !self.has_credit() {
+            return Vec::new();
+        }
+        self.backlog.take_followers(self.consumers.values().flat_map(Consumer::entries))
+    }
+
+    /// Returns the messages that await a redelivery or their dead letter, and those that wait behind them, each with its
+    /// [`failures`](Incoming::failures).
+    pub fn failed_and_waiting(&self) -> impl Iterator<Item = (&T, u32)> {
+        let entries = self.backlog.entries().filter(|entry| {
+            entry.has_failed() || entry.incoming.key.is_some_and(|key| self.has_failed(key))
+        });
+        entries.map(|entry| (&entry.incoming.tag, entry.attempts.failures() - entry.incoming.requeues))
     }
 
     /// Returns `true` if messages wait for a consumer or for their key, and none that stays would overtake them if they
@@ -246,6 +280,10 @@ impl<T> Window<T> {
         }
         self.backlog.revoke(is_revoked);
         self.assign_ready();
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.backlog.is_full()
     }
 
     pub(crate) fn has_received(&self) -> bool {

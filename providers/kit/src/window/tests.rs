@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use corriere_core::provider::{Ack, AckKind, CauseKind, Command, Credit, SubscriptionKind};
+use corriere_core::provider::{Cursor, Ack, AckKind, CauseKind, Command, Credit, SubscriptionKind};
 use corriere_core::{Destination, SessionId};
 use tokio::time::Instant;
 
@@ -23,6 +23,7 @@ fn window(is_exclusive: bool) -> Window<&'static str> {
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     };
     let mut window = Window::new("Test", &ConnectionId::unique(), &subscribe(1));
     for id in [1, 2] {

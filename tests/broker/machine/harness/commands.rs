@@ -6,7 +6,7 @@ use corriere_broker::OperationCounts as Managed;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Input, MessageOperation, RequestId,
 };
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Dispatch, SendMessage, Subscribe,
     SubscriptionKind,
 };
@@ -275,6 +275,7 @@ pub(crate) fn subscribe(
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+        cursor: Cursor::default(),
     }
 }
 

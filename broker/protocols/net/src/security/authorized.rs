@@ -90,7 +90,12 @@ impl AuthorizedConnection {
             Command::OpenProducer { destination: Some(destination), .. } => {
                 self.principal.check(Permission::Write, destination)
             }
-            Command::OpenSubscription(subscribe) => check_read(&self.principal, &subscribe.destination),
+            Command::OpenSubscription(subscribe) => {
+                check_read(&self.principal, &subscribe.destination)?;
+                // Otherwise a consumer could put messages into any queue by failing them.
+                let queue = subscribe.dead_letter_queue();
+                queue.map_or(Ok(()), |queue| self.principal.check(Permission::Write, queue))
+            }
             Command::Browse { destination, .. } => check_read(&self.principal, destination),
             // The list names the subscriptions of other users, as these advisories do.
             Command::ListSubscriptions => match Destination::topic(CONSUMER_TOPICS) {

@@ -20,7 +20,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, Command, ProviderError, Receipt};
+use crate::provider::{ConsumerProblem, AckKind, Cause, Command, ProviderError, Receipt};
 
 /// The owner of a session's unsettled messages.
 pub trait SessionOwner: Send + Sync {
@@ -158,6 +158,12 @@ impl OwnedSession {
     #[must_use]
     pub fn is_full_of_retries(&self) -> bool {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
+    }
+
+    /// Returns what the provider reports about the health of the session's consumers.
+    #[must_use]
+    pub fn problem(&self) -> Option<ConsumerProblem> {
+        self.inner().state.lock().subscriptions.values().find_map(|tracker| tracker.buffer.problem())
     }
 
     /// Says whether the next message would be received behind unsettled ones. If so, a redelivered message stays in the

@@ -46,6 +46,8 @@ pub(super) struct Subscription {
     arrivals: u64,
     /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
+    /// The arrival numbers of the messages for which the client has yet to send a dead letter.
+    rejected: Vec<u64>,
     /// Maps the delivery number of each unsettled delivery to its arrival number.
     numbers: NumberMap<u64>,
     last_number: u64,
@@ -103,6 +105,14 @@ pub(super) struct AckRange {
     pub(super) count: usize,
 }
 
+/// A message for which the client sends a dead letter.
+#[derive(Debug)]
+pub(super) struct Rejected {
+    pub(super) arrival: u64,
+    pub(super) message: Arc<Message>,
+    pub(super) failures: u32,
+}
+
 /// The result of releasing unacknowledged messages for redelivery.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseOutcome {
@@ -137,6 +147,7 @@ impl Subscription {
             unacked: NumberMap::default(),
             arrivals: 0,
             ready: BTreeSet::new(),
+            rejected: Vec::new(),
             numbers: NumberMap::default(),
             last_number: 0,
             delivered_up_to: 0,
@@ -333,6 +344,58 @@ impl Subscription {
         self.untrack(&arrivals)
     }
 
+    /// Gives up on the deliveries `first..=last`. Returns the ranges for the broker to dead-letter.
+    pub(super) fn poison(&mut self, first: u64, last: u64) -> Vec<AckRange> {
+        let arrivals = self.take_numbers(first, last);
+        for arrival in &arrivals {
+            if let Some(entry) = self.unacked.get_mut(*arrival) {
+                entry.attempts.count_failure();
+            }
+        }
+        self.give_up(arrivals)
+    }
+
+    /// Returns the ranges for the broker to dead-letter. The other messages wait for [`Self::take_rejected`].
+    fn give_up(&mut self, arrivals: Vec<u64>) -> Vec<AckRange> {
+        let is_own = |arrival: &u64| self.unacked.get(*arrival).is_some_and(|it| self.sends_letter_of(&it.message));
+        let (own, others): (Vec<_>, Vec<_>) = arrivals.into_iter().partition(is_own);
+        self.in_progress += own.len();
+        self.rejected.extend(own);
+        self.untrack(&others)
+    }
+
+    /// Returns whether the client would send the dead letter of `message` itself, to the consumer's own queue.
+    pub(super) fn sends_letter_of(&self, message: &Message) -> bool {
+        matches!(&self.redelivery, Redelivery::Client(policy) if policy.dead_letter_queue.is_some())
+            && message.headers().is_persistent()
+    }
+
+    /// Tracks a message that has arrived without attempts left, for [`Self::take_rejected`].
+    pub(super) fn push_rejected(&mut self, id: MessageId, message: Message, failures: u32) {
+        self.push(id, message, failures, false);
+        self.ready.remove(&self.arrivals);
+        self.in_progress += 1;
+        self.rejected.push(self.arrivals);
+    }
+
+    /// Returns the completed `cause`, and the messages that need a letter. They stay unacknowledged until
+    /// [`Self::finish_rejected`].
+    pub(super) fn take_rejected(&mut self, cause: &Cause) -> Option<(Cause, Vec<Rejected>)> {
+        let Redelivery::Client(policy) = &self.redelivery else { return None };
+        let describe = |arrival| {
+            let entry = self.unacked.get(arrival)?;
+            Some(Rejected { arrival, message: Arc::clone(&entry.message), failures: entry.attempts.failures() })
+        };
+        let rejected: Vec<_> = self.rejected.drain(..).filter_map(describe).collect();
+        (!rejected.is_empty()).then(|| (policy.attribute(cause), rejected))
+    }
+
+    /// Stops tracking a message whose letter has an outcome, and returns its ack range.
+    pub(super) fn finish_rejected(&mut self, arrival: u64) -> Vec<AckRange> {
+        self.in_progress = self.in_progress.saturating_sub(1);
+        self.untrack(&[arrival])
+    }
+
     /// Stops tracking the deliveries `first..=last`, which never reached the application. Returns the ack
     /// ranges to send to the broker. Unlike `settle`, this does not mark earlier deliveries as received by
     /// the application.
@@ -403,7 +466,7 @@ impl Subscription {
             self.ready.remove(arrival);
         }
         released.retained = self.ranges(&retained);
-        released.exhausted = self.untrack(&exhausted);
+        released.exhausted = self.give_up(exhausted);
         released
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_activemq::extensions::ConsumerExtensions;
 use corriere_activemq::structures::{self as wire, JavaException};
-use corriere_core::provider::{
+use corriere_core::provider::{Cursor, 
     AcceptorCommand, Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
@@ -174,6 +174,7 @@ impl Connection {
             },
             is_retroactive: info.retroactive,
             redelivery: Some(extensions.redelivery),
+            cursor: Cursor::default(),
         })
     }
 

@@ -1,0 +1,89 @@
+//! Resolves the names that a listener has at its broker: its consumer group and its dead-letter queue.
+
+use corriere_core::provider::StartPosition;
+use corriere_core::{Destination, Timestamp, dead_letter};
+
+use super::Planner;
+use crate::config::{ConfigError, ListenerConfig, Setting};
+use crate::listener::ListenerDef;
+use crate::listener_container::ContainerSettings;
+
+const EXPECTED_START: &str = "\"earliest\", \"latest\" or a time such as \"2026-01-31T08:00:00Z\"";
+
+impl Planner<'_> {
+    /// Sets the cursor and the dead-letter queue of `settings` from its options, and reports those that are invalid.
+    pub(super) fn resolve_broker_names(
+        &mut self,
+        listener: &ListenerDef,
+        table: &ListenerConfig,
+        settings: &mut ContainerSettings,
+    ) {
+        let options = &table.settings.options;
+        if let Some(name) = &options.dead_letter_queue {
+            settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
+        }
+        // A container can serve several kinds of listener, and a subscriber without a name has no group.
+        let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
+        let has_own_group = table.explicit.get("consumer_group").is_some();
+        let group = options.consumer_group.as_ref().filter(|_| has_own_group || !is_private);
+        if let Some(group) = group {
+            settings.cursor.group = Some(expand(&group.value, listener, &settings.destination).into());
+        }
+        if let Some(start) = &options.start_position {
+            settings.cursor.start = parse_start(&start.value);
+            if settings.cursor.start.is_none() {
+                self.reject(start, EXPECTED_START);
+            }
+        }
+        let ContainerSettings { factory, destination, subscription, cursor, .. } = &*settings;
+        if let Some(Setting { location, .. }) = group.or(options.start_position.as_ref())
+            && !cursor.is_default()
+            && let Err(reason) = factory.check_cursor(destination, subscription, cursor)
+        {
+            let reason = format!("listener `{}`: {reason}", listener.id);
+            self.problems.push(ConfigError::Invalid { location: location.clone(), reason });
+        }
+    }
+
+    fn dead_letter_queue(
+        &mut self,
+        listener: &ListenerDef,
+        name: &Setting<String>,
+        settings: &ContainerSettings,
+    ) -> Option<Destination> {
+        let source = &settings.destination;
+        let found = self.configuration.destinations.queue(&expand(&name.value, listener, source));
+        let queue = self.check_destination(&name.location, found)?;
+        let mut checked = dead_letter::check_queue(&queue);
+        if let Ok(provider) = settings.factory.provider() {
+            checked = checked.and_then(|()| provider.check_destination(&queue, None));
+        }
+        // On Kafka and NATS, a topic and a queue with the same name are one log.
+        let as_topic = Destination::topic(queue.name()).ok()?;
+        let reason = match checked {
+            Err(error) => error.to_string(),
+            Ok(()) if source.includes(&queue) || source.includes(&as_topic) => {
+                format!("it would receive its own dead letters, because it consumes `{source}`")
+            }
+            Ok(()) => return Some(queue),
+        };
+        let reason = format!("listener `{}` cannot use this `dead_letter_queue`: {reason}", listener.id);
+        self.problems.push(ConfigError::Invalid { location: name.location.clone(), reason });
+        None
+    }
+}
+
+fn expand(template: &str, listener: &ListenerDef, destination: &Destination) -> String {
+    template.replace("{listener}", listener.id).replace("{destination}", destination.name())
+}
+
+fn parse_start(text: &str) -> Option<StartPosition> {
+    Some(match text {
+        "earliest" => StartPosition::Earliest,
+        "latest" => StartPosition::Latest,
+        _ => {
+            let millis = text.parse::<jiff::Timestamp>().ok()?.as_millisecond();
+            StartPosition::Time(Timestamp(millis.try_into().unwrap_or(0)))
+        }
+    })
+}

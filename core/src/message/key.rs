@@ -1,0 +1,40 @@
+//! Represents the key of a Kafka record, which can be any bytes, as a message group.
+//!
+//! Whatever orders, inherits or stores a group therefore treats a binary key alike, on every broker.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+
+const BINARY_PREFIX: &str = "corriere-bytes:";
+
+/// Returns the message group of a record with this key: the key itself if it is UTF-8, or else `corriere-bytes:` and its
+/// bytes in hexadecimal.
+#[must_use]
+pub fn group_of_key(key: &[u8]) -> Cow<'_, str> {
+    if let Ok(text) = str::from_utf8(key)
+        && !text.starts_with(BINARY_PREFIX)
+    {
+        return text.into();
+    }
+    let mut group = String::with_capacity(BINARY_PREFIX.len() + 2 * key.len());
+    group.push_str(BINARY_PREFIX);
+    for byte in key {
+        // Writing to a string cannot fail.
+        let _ = write!(group, "{byte:02x}");
+    }
+    group.into()
+}
+
+/// Reverses [`group_of_key`].
+pub(super) fn key_of_group(group: &str) -> Cow<'_, [u8]> {
+    match group.strip_prefix(BINARY_PREFIX).and_then(decode_hex) {
+        Some(key) => key.into(),
+        None => group.as_bytes().into(),
+    }
+}
+
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let decode = |pair: &[u8]| u8::try_from(16 * digit(pair.first()?)? + digit(pair.get(1)?)?).ok();
+    text.as_bytes().chunks(2).map(decode).collect()
+}

@@ -1,0 +1,177 @@
+//! What Kafka or NATS knows about a message, beyond what JMS can represent.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::key::group_of_key;
+use super::{GROUP_ID, Message, Value};
+use crate::time::Timestamp;
+
+/// The length that marks a header without a value.
+const NULL_LENGTH: u32 = u32::MAX;
+/// Room for the headers that a template writes, so that most records need one allocation.
+const USUAL_HEADER_BYTES: usize = 384;
+
+/// The position, the key and the raw headers of a Kafka record or a NATS message. A handler can take it as an argument.
+///
+/// On any other broker, it has no partition and no position, and its headers are the message's properties.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// #[jms_listener(queue = "payments")]
+/// async fn audit_payment(amount: u64, record: NativeRecord) {
+///     let hops = record.headers().filter(|(name, _)| *name == "hop").count();
+///     println!("{amount} at offset {:?} of {}, after {hops} hops", record.offset(), record.topic());
+/// }
+///
+/// fn main() {}
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct NativeRecord {
+    topic: Arc<str>,
+    partition: Option<i32>,
+    position: Option<u64>,
+    timestamp: Option<Timestamp>,
+    key_length: Option<usize>,
+    /// The key, and then the name and the value of each header, each behind its length.
+    bytes: Vec<u8>,
+}
+
+impl NativeRecord {
+    /// Creates a record without headers. `position` is its offset or its sequence number. Intended for providers.
+    #[must_use]
+    pub fn new(
+        topic: Arc<str>,
+        partition: Option<i32>,
+        position: u64,
+        timestamp: Option<Timestamp>,
+        key: Option<&[u8]>,
+    ) -> Self {
+        let mut bytes = Vec::new();
+        if let Some(key) = key {
+            bytes.reserve(key.len() + USUAL_HEADER_BYTES);
+            bytes.extend_from_slice(key);
+        }
+        Self { topic, partition, position: Some(position), timestamp, key_length: key.map(<[u8]>::len), bytes }
+    }
+
+    /// Appends a header, even if there is one with this name. Intended for providers.
+    pub fn push_header(&mut self, name: &str, value: Option<&[u8]>) {
+        if self.bytes.is_empty() {
+            self.bytes.reserve(USUAL_HEADER_BYTES);
+        }
+        for field in [Some(name.as_bytes()), value] {
+            let length = field.map_or(NULL_LENGTH, |field| field.len() as u32);
+            self.bytes.extend_from_slice(&length.to_le_bytes());
+            self.bytes.extend_from_slice(field.unwrap_or_default());
+        }
+    }
+
+    /// Returns the Kafka topic, the NATS subject, or else the name of the message's destination.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the NATS subject, which is the same as [`Self::topic`].
+    #[must_use]
+    pub fn subject(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the Kafka partition.
+    #[must_use]
+    pub fn partition(&self) -> Option<i32> {
+        self.partition
+    }
+
+    /// Returns the offset in the Kafka partition, which is [`Self::sequence`] as the signed number that Kafka uses.
+    #[must_use]
+    pub fn offset(&self) -> Option<i64> {
+        self.position.map(u64::cast_signed)
+    }
+
+    /// Returns the sequence number in the NATS stream.
+    #[must_use]
+    pub fn sequence(&self) -> Option<u64> {
+        self.position
+    }
+
+    /// Returns the time that the broker has stored with the record.
+    #[must_use]
+    pub fn timestamp(&self) -> Option<Timestamp> {
+        self.timestamp
+    }
+
+    /// Returns the key.
+    #[must_use]
+    pub fn key(&self) -> Option<&[u8]> {
+        self.key_length.map(|length| &self.bytes[..length])
+    }
+
+    /// Returns the headers in their order. A name can repeat, and on Kafka a value can be null.
+    pub fn headers(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> {
+        let mut rest = &self.bytes[self.key_length.unwrap_or(0)..];
+        std::iter::from_fn(move || {
+            let name = str::from_utf8(take_field(&mut rest)?).ok()?;
+            Some((name, take_field(&mut rest)))
+        })
+    }
+
+    /// Returns the value of the last header named `name`, unless it is null.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.headers().filter(|(other, _)| *other == name).last()?.1
+    }
+
+    pub(super) fn size(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+/// Removes the first field from `bytes`. Returns `None` if it is null, or if there is none.
+fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    match u32::from_le_bytes(*length) {
+        NULL_LENGTH => None,
+        length => bytes.split_off(..length as usize),
+    }
+}
+
+impl From<&Message> for NativeRecord {
+    /// Returns the message's [record](Message::native_record), or derives one if its broker has none.
+    fn from(message: &Message) -> Self {
+        if let Some(record) = message.native_record() {
+            return record.clone();
+        }
+        let headers = message.headers();
+        let topic = headers.destination.as_ref().map(crate::Destination::shared_name).unwrap_or_default();
+        let mut record = Self::new(topic, None, 0, Some(headers.timestamp), message.key().as_deref());
+        record.position = None;
+        for (name, value) in message.properties().iter().filter(|(name, _)| *name != GROUP_ID) {
+            match value {
+                Value::Null => record.push_header(name, None),
+                Value::Bytes(bytes) => record.push_header(name, Some(&bytes[..])),
+                Value::String(text) => record.push_header(name, Some(text.as_bytes())),
+                other => record.push_header(name, Some(other.to_string().as_bytes())),
+            }
+        }
+        record
+    }
+}
+
+impl fmt::Debug for NativeRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let headers = self.headers().map(|(name, value)| (name, value.map(String::from_utf8_lossy)));
+        f.debug_struct("NativeRecord")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .field("position", &self.position)
+            .field("timestamp", &self.timestamp)
+            .field("key", &self.key().map(group_of_key))
+            .field("headers", &Vec::from_iter(headers))
+            .finish_non_exhaustive()
+    }
+}

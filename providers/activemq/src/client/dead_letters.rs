@@ -1,0 +1,97 @@
+//! Moves failed messages to a dead-letter queue that their consumer has named.
+//!
+//! ActiveMQ knows only the dead-letter queues of its own configuration. The client therefore sends the letter itself, and
+//! acknowledges the original once the broker has stored it. A crash in between repeats the letter, and loses nothing.
+
+use std::sync::Arc;
+
+use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
+use corriere_core::provider::{Cause, Confirmation, Confirmer, ProviderError, Receipt};
+use corriere_core::{Clock, Message, MessageId, dead_letter, identity};
+
+use super::acks::AckTemplate;
+use super::commands::done;
+use super::error::RequestContext;
+use super::outgoing::Outgoing;
+use super::state::{PendingAction, PendingLetter, Producer, State};
+use super::subscription::Rejected;
+use crate::codec::conversion::Envelope;
+use crate::codec::structures::{AckType, ProducerId as WireProducerId, ProducerInfo};
+
+impl State {
+    /// Sends the letters of the messages that the subscription `id` has given up on, if there are any. The receipt
+    /// completes when the last one has left its queue.
+    pub(super) fn send_dead_letters(&mut self, id: SubscriptionId, cause: &Cause) -> Option<Receipt> {
+        let subscription = self.subscriptions.get_mut(&id)?;
+        let (cause, rejected) = subscription.take_rejected(cause)?;
+        let (session, queue) = (subscription.session, cause.dead_letter_queue.clone()?);
+        let producer = self.letter_producer(session);
+        let mut receipt = done();
+        for Rejected { arrival, message, failures } in rejected {
+            let source = message.headers().destination.as_ref().unwrap_or(&queue);
+            let mut letter = dead_letter::build(&message, source, &cause, failures, Clock::system().now());
+            letter.headers_mut().destination = Some((*queue).clone());
+            self.letters_sent += 1;
+            // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
+            renew_id(&mut letter, MessageId { producer: producer.to_string().into(), sequence: self.letters_sent });
+            let context = RequestContext::Send {
+                message_id: letter.headers().message_id.clone(),
+                destination: letter.headers().destination.clone(),
+            };
+            let envelope =
+                Envelope { response_required: true, producer_id: Some(producer.clone()), ..Envelope::default() };
+            let pending = PendingLetter { subscription: id, arrival, cause: cause.clone() };
+            let send = Outgoing::Send(Arc::new(letter), Box::new(envelope));
+            receipt = self.request(send, context, PendingAction::LetterSent(Box::new(pending)));
+        }
+        Some(receipt)
+    }
+
+    /// Acknowledges the original of a letter. If the broker has refused the letter, the original goes to the broker's own
+    /// dead-letter queue instead.
+    pub(super) fn on_letter_sent(
+        &mut self,
+        letter: &PendingLetter,
+        confirmer: Option<Confirmer>,
+        outcome: &Result<(), ProviderError>,
+    ) {
+        let id = letter.subscription;
+        if let Some(subscription) = self.subscriptions.get_mut(&id) {
+            let ranges = subscription.finish_rejected(letter.arrival);
+            if let Err(error) = outcome {
+                tracing::warn!(%error, "cannot send a dead letter; leaving the message to the broker's dead-letter queue");
+                drop(self.send_poison_acks(id, &ranges, &letter.cause, false));
+            } else {
+                drop(self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), false));
+            }
+            self.refresh_subscription(id);
+            self.remove_if_done(id);
+        }
+        self.effects.confirmations.extend(confirmer.map(|confirmer| (confirmer, Ok(Confirmation::Done))));
+    }
+
+    /// Returns the producer of a session's letters, and registers it on first use. It ends with the session.
+    fn letter_producer(&mut self, session: SessionId) -> WireProducerId {
+        // The application counts its producers from 1, and its sessions too.
+        let key = ProducerId(i64::MAX.cast_unsigned() - session.0);
+        if let Some(producer) = self.producers.get(&key) {
+            return producer.id.clone();
+        }
+        let id = WireProducerId {
+            connection_id: Arc::clone(&self.peer.connection.value),
+            session_id: session.0.cast_signed(),
+            value: key.0.cast_signed(),
+        };
+        self.producers.insert(key, Producer { id: id.clone(), session });
+        self.send_oneway(ProducerInfo { producer_id: id.clone(), ..ProducerInfo::default() });
+        id
+    }
+}
+
+/// Gives `letter` the id of a new send. It keeps its `JMSMessageID`, and an inbox still recognises it.
+fn renew_id(letter: &mut Message, id: MessageId) {
+    identity::keep(letter);
+    let headers = letter.headers_mut();
+    headers.preserved_id = headers.jms_message_id().map(Into::into);
+    headers.message_id = Some(id);
+}
