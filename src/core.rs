@@ -30,7 +30,8 @@ pub use corriere_core::client::{ListenerFailure, Messages};
 pub use corriere_core::error::{QueueError, UrlError, UrlOptionError};
 pub use corriere_core::id::MessageIdError;
 pub use corriere_core::provider::{
-    Capabilities, Capability, Cause, CauseKind, Cursor, MemoryHolder, ProviderError, StartPosition, SubscriptionKind,
+    Capabilities, Capability, Cause, CauseKind, Cursor, MemoryHolder, ProviderError, StartPosition,
+    SubscriptionKind,
 };
 pub use corriere_core::{
     AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
@@ -67,7 +68,8 @@ pub mod advisory {
 pub mod message {
     pub use corriere_core::message::{
         BytesBody, BytesReader, BytesWriter, DELIVERY_TIME, DUPLICATE_ID, FromValue, GROUP_FIRST, GROUP_ID,
-        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader, group_of_key,
+        GROUP_SEQUENCE, MapBody, ObjectBody, REPLACE_KEY, RETAIN, RETAINED, StreamBody, StreamReader,
+        group_of_key,
     };
 }
 

@@ -5,6 +5,6 @@
 
 pub use corriere_core::provider::{ConnectOptions, LagGauge, Password, PasswordSource, TlsFiles};
 pub use corriere_provider_kit::{
-    Batch, Browser, Confirm, Context, Driver, Health, Incoming, Link, Receiver, Subscription, Window, async_trait,
-    invalid_destination, register_driver, split_options,
+    Batch, Browser, Confirm, Context, Driver, Health, Incoming, Link, Receiver, Subscription, Window,
+    async_trait, invalid_destination, register_driver, split_options,
 };

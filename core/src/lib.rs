@@ -66,7 +66,9 @@ pub use destination_pattern::{DestinationPattern, PatternError};
 pub use discard::DiscardReason;
 pub use error::Error;
 pub use id::{ConnectionId, MessageId, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
-pub use message::{Body, DeliveryMode, Headers, Message, MessageError, NativeRecord, Priority, Properties, Value};
+pub use message::{
+    Body, DeliveryMode, Headers, Message, MessageError, NativeRecord, Priority, Properties, Value,
+};
 pub use provider::quota;
 pub use redelivery::{RedeliveryOverrides, RedeliveryPolicy};
 pub use schedule::Schedule;

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate, StepLimits};
 use corriere_broker::{BrokerConfig, DestinationStats};
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
-    SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Cursor, Dispatch,
+    ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Cursor, 
-    AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, provider_for,
+use corriere_core::provider::{
+    AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
+    Dispatch, Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, provider_for,
 };
 use corriere_core::{ConnectionId, Destination};
 

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use corriere_core::provider::{Cursor, 
-    AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    AcknowledgeMode, Credit, Cursor, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,

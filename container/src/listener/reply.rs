@@ -191,7 +191,12 @@ impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
         headers.message_type = self.message_type.or_else(|| headers.message_type.take());
         let priority = self.priority.map(Priority::new).transpose().map_err(ListenerError::dead_letter)?;
         let options = self.options.with_priority(priority);
-        Ok(Some(Box::new(OutgoingReply { message, destination: self.destination, options, non_jms_property })))
+        Ok(Some(Box::new(OutgoingReply {
+            message,
+            destination: self.destination,
+            options,
+            non_jms_property,
+        })))
     }
 }
 

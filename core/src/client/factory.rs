@@ -14,7 +14,9 @@ use crate::error::Error;
 use crate::failover::{FailoverProvider, split_scheme};
 use crate::id::ConnectionId;
 use crate::message::Message;
-use crate::provider::{ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError, SubscriptionKind, provider_for};
+use crate::provider::{
+    ConnectOptions, Cursor, Password, PasswordSource, Provider, ProviderError, SubscriptionKind, provider_for,
+};
 use crate::redelivery::RedeliveryOverrides;
 use crate::time::Clock;
 

@@ -53,7 +53,14 @@ impl NativeRecord {
             bytes.reserve(key.len() + USUAL_HEADER_BYTES);
             bytes.extend_from_slice(key);
         }
-        Self { topic, partition, position: Some(position), timestamp, key_length: key.map(<[u8]>::len), bytes }
+        Self {
+            topic,
+            partition,
+            position: Some(position),
+            timestamp,
+            key_length: key.map(<[u8]>::len),
+            bytes,
+        }
     }
 
     /// Appends a header, even if there is one with this name. Intended for providers.

@@ -267,7 +267,10 @@ impl ConsumerExtensions {
             (NON_BLOCKING, overrides.non_blocking.map(|enabled| enabled.to_string())),
             (RETRY_SCOPE, RETRY_SCOPES.iter().find(|it| it.0 == overrides.scope).map(|it| it.1.to_owned())),
             (LISTENER_ID, overrides.listener.as_deref().map(escape_option)),
-            (DEAD_LETTER_QUEUE, overrides.dead_letter_queue.as_ref().map(|queue| escape_option(queue.name()))),
+            (
+                DEAD_LETTER_QUEUE,
+                overrides.dead_letter_queue.as_ref().map(|queue| escape_option(queue.name())),
+            ),
         ];
         let extensions =
             extensions.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?)));

@@ -1,27 +1,25 @@
-//! A connection's producer, and its requests for metadata and administration.
+//! A connection's producers, and its requests for metadata and administration.
 
-use std::collections::HashSet;
-use std::error::Error;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_core::provider::{ConnectOptions, ProviderError};
-use corriere_provider_kit::invalid_destination;
+use corriere_core::{Destination, dead_letter};
+use corriere_provider_kit::{Subscription, invalid_destination};
 use parking_lot::Mutex;
+use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
-use rdkafka::client::{DefaultClientContext, OAuthToken};
-use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::producer::{DeliveryResult, Producer, ProducerContext, ThreadedProducer};
-use rdkafka::{ClientConfig, ClientContext, Message as _};
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::blocking::{self, Detached};
+use crate::error::{self, Operation};
+use crate::names;
 use crate::oauth::{self, AdminRequest, Tokens};
+use crate::producer::{Errors, Producer};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
-use crate::{error, names};
 
 /// The time after which a request is repeated, so that it can reach another node.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +33,11 @@ const OTHER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_FAILED_PROBES: u32 = 3;
-/// The topic that a probe asks for, because a request without one lists all topics. It does not have to exist.
+/// The topic that a probe asks for if it knows no other, because a request without one lists all topics. It does not have
+/// to exist, and the user needs no permission for it.
 const PROBE_TOPIC: &str = "corriere.probe";
+/// How long the refusal to create a topic is repeated without asking again.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;
 /// The number of partitions or replicas that selects the broker's default.
 const BROKER_DEFAULT: i32 = -1;
@@ -51,37 +52,57 @@ pub(crate) enum GroupDeletion {
     InUse,
 }
 
+/// What a topic is declared for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Receive,
+    Send,
+    DeadLetters,
+}
+
+/// The producer that a record needs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Lane {
+    Ordinary,
+    /// Compresses each record alone. A topic's limit applies after compression, so a record may have reached its source
+    /// only because its sender compressed it.
+    Compressed,
+}
+
 pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) properties: ClientConfig,
     pub(crate) tokens: Option<Arc<Tokens>>,
-    pub(crate) producer: Detached<ThreadedProducer<ProducerEvents>>,
+    /// The client for requests until there is a producer. It needs no permission of its own.
+    observer: Arc<Producer>,
+    /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
+    producers: Mutex<HashMap<Lane, Arc<Producer>>>,
     /// The topics that have been declared or looked up.
     known_topics: Mutex<HashSet<String>>,
+    /// The topics that could not be created lately. Each attempt holds up the connection's other sends.
+    refused_topics: Mutex<HashMap<String, (Instant, ProviderError)>>,
 }
 
 impl Cluster {
-    /// Creates the producer, and waits until a node has answered.
+    /// Waits until a node has answered.
     pub(crate) async fn connect(
         settings: Settings,
         options: &ConnectOptions,
     ) -> Result<Arc<Self>, ProviderError> {
         let properties = settings.properties(options).await?;
         let tokens = settings.tokens(options).await?;
-        let mut unlimited = properties.clone();
-        // The link checks the size itself, because the limit must not apply to dead letters.
-        unlimited.set("message.max.bytes", "1000000000");
-        if properties.get("batch.size").is_none() {
-            // A topic's limit applies to whole batches.
-            unlimited.set("batch.size", settings.max_record_bytes.min(DEFAULT_MAX_RECORD_BYTES).to_string());
-        }
-        let (sender, errors) = mpsc::unbounded_channel();
-        let events = ProducerEvents(sender, tokens.clone());
-        let create = move || unlimited.create_with_context(events).map(Detached::new);
-        let producer =
-            blocking::run(create).await.map_err(|error| settings.unreachable(error.to_string()))?;
-        let cluster =
-            Arc::new(Self { settings, properties, tokens, producer, known_topics: Mutex::default() });
+        let created = Producer::create(without_idempotence(&properties), tokens.clone()).await;
+        let (observer, errors) = created.map_err(|error| settings.unreachable(error.to_string()))?;
+        let (producers, known_topics, refused_topics) = Default::default();
+        let cluster = Arc::new(Self {
+            settings,
+            properties,
+            tokens,
+            observer,
+            producers,
+            known_topics,
+            refused_topics,
+        });
         tokio::select! {
             result = retry(|| cluster.probe()) => {
                 result.map_err(|error| cluster.settings.unreachable(error.to_string()))?;
@@ -92,10 +113,7 @@ impl Cluster {
     }
 
     /// Waits until a node has rejected the login, or all nodes have refused the connection.
-    async fn wait_for_refusal(
-        &self,
-        mut errors: mpsc::UnboundedReceiver<(KafkaError, String)>,
-    ) -> ProviderError {
+    async fn wait_for_refusal(&self, mut errors: Errors) -> ProviderError {
         let mut cause = "no node has answered; check the address, and the TLS and SASL settings".to_owned();
         let mut deadline = Instant::now() + RETRY_TIMEOUT;
         while let Ok(Some((error, reason))) = timeout_at(deadline, errors.recv()).await {
@@ -126,7 +144,7 @@ impl Cluster {
             } else {
                 failures += 1;
             }
-            if let Some((_, reason)) = self.producer.client().fatal_error() {
+            if let Some(reason) = self.fatal_error() {
                 return reason;
             }
             sleep(PROBE_INTERVAL).await;
@@ -134,21 +152,58 @@ impl Cluster {
         "no Kafka node responds".to_owned()
     }
 
-    async fn probe(self: &Arc<Self>) -> KafkaResult<()> {
-        let cluster = Arc::clone(self);
-        blocking::run(move || {
-            cluster.producer.client().fetch_metadata(Some(PROBE_TOPIC), REQUEST_TIMEOUT).map(drop)
-        })
-        .await
+    /// Returns why a producer has stopped for good, unless it only lacks a permission.
+    fn fatal_error(&self) -> Option<String> {
+        self.drop_denied_producers();
+        let producers = self.producers.lock();
+        let (_, reason) =
+            producers.values().find_map(|it| it.client().fatal_error().filter(|_| !it.is_denied()))?;
+        Some(reason)
+    }
+
+    /// Returns the producer of `lane`, and creates it if necessary. Only one task may call this method.
+    pub(crate) async fn producer(&self, lane: Lane) -> KafkaResult<Arc<Producer>> {
+        if let Some(producer) = self.producers.lock().get(&lane) {
+            return Ok(Arc::clone(producer));
+        }
+        let mut properties = self.properties.clone();
+        // The link checks the size itself, because the limit must not apply to dead letters.
+        properties.set("message.max.bytes", "1000000000");
+        if properties.get("batch.size").is_none() {
+            // A topic's limit applies to whole batches.
+            properties
+                .set("batch.size", self.settings.max_record_bytes.min(DEFAULT_MAX_RECORD_BYTES).to_string());
+        }
+        if lane == Lane::Compressed {
+            properties.remove("compression.codec").remove("compression.level");
+            properties.set("compression.type", "zstd").set("batch.num.messages", "1");
+        }
+        let (producer, _) = Producer::create(properties, self.tokens.clone()).await?;
+        self.producers.lock().insert(lane, Arc::clone(&producer));
+        Ok(producer)
+    }
+
+    /// Lets the next send try again with a new producer, because its user may have been granted a permission by then.
+    pub(crate) fn drop_denied_producers(&self) {
+        self.producers.lock().retain(|_, producer| !producer.is_denied());
+    }
+
+    /// Returns the client for a request. The producer's own answers prove that it works, and refresh what it knows.
+    fn requester(&self) -> Arc<Producer> {
+        Arc::clone(self.producers.lock().get(&Lane::Ordinary).unwrap_or(&self.observer))
+    }
+
+    async fn probe(&self) -> KafkaResult<()> {
+        self.nodes().await.map(drop)
     }
 
     /// Returns the offset after the last readable record of each partition, or `None` if its leader does not answer.
     pub(crate) async fn log_ends(self: &Arc<Self>, topic: &str, partitions: &[i32]) -> Vec<Option<i64>> {
-        let (cluster, topic, ids) = (Arc::clone(self), topic.to_owned(), partitions.to_vec());
+        let (requester, topic, ids) = (self.requester(), topic.to_owned(), partitions.to_vec());
         let deadline = std::time::Instant::now() + REQUEST_TIMEOUT;
         let fetch = move |partition: i32| -> Option<i64> {
             let remaining = deadline.checked_duration_since(std::time::Instant::now())?;
-            let (_, end) = cluster.producer.client().fetch_watermarks(&topic, partition, remaining).ok()?;
+            let (_, end) = requester.client().fetch_watermarks(&topic, partition, remaining).ok()?;
             Some(end)
         };
         let ends = blocking::start(move || Vec::from_iter(ids.into_iter().map(fetch)));
@@ -157,9 +212,9 @@ impl Cluster {
 
     /// Returns the number of partitions, or `None` if the node that answers does not know the topic.
     async fn look_up(self: &Arc<Self>, topic: &str) -> KafkaResult<Option<i32>> {
-        let (cluster, topic) = (Arc::clone(self), topic.to_owned());
+        let (requester, topic) = (self.requester(), topic.to_owned());
         blocking::run(move || {
-            let metadata = cluster.producer.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
+            let metadata = requester.client().fetch_metadata(Some(&topic), REQUEST_TIMEOUT)?;
             let Some(entry) = metadata.topics().first() else { return Ok(None) };
             match entry.error().map(Code::from) {
                 None => Ok(Some(entry.partitions().len() as i32)),
@@ -196,17 +251,27 @@ impl Cluster {
             result = retry(|| self.look_up(topic)).await;
         }
         self.remember(topic);
-        Ok(result.map_err(|error| topic_error(&error, topic))?.is_some())
+        Ok(result.map_err(|error| error::convert(&error, Operation::Write { topic }))?.is_some())
     }
 
     /// Creates the topic of `destination` unless it exists, and returns its number of partitions.
-    pub(crate) async fn declare(self: &Arc<Self>, destination: &Destination) -> Result<i32, ProviderError> {
-        let topic = &names::topic(destination);
-        let failed = |error: KafkaError| topic_error(&error, topic);
+    pub(crate) async fn declare(
+        self: &Arc<Self>,
+        destination: &Destination,
+        purpose: Purpose,
+    ) -> Result<i32, ProviderError> {
+        let topic = &*names::topic(destination);
+        // Kafka hides a topic from a user without any permission on it. Each of these includes `DESCRIBE`.
+        let operation = match purpose {
+            _ if destination.is_temporary() => Operation::Create { topic },
+            Purpose::Receive => Operation::Read { topic, group: None },
+            Purpose::Send | Purpose::DeadLetters => Operation::Write { topic },
+        };
+        let failed = |error: KafkaError| error::convert(&error, operation);
         let partitions = match retry(|| self.look_up(topic)).await.map_err(failed)? {
             Some(partitions) => partitions,
             None if self.settings.creates_topics => {
-                retry(|| self.create_topic(topic, destination.is_temporary())).await.map_err(failed)?;
+                self.create(topic, destination.is_temporary(), purpose).await?;
                 retry(|| self.expect_topic(topic)).await.map_err(failed)?
             }
             None => {
@@ -227,33 +292,75 @@ impl Cluster {
         }
     }
 
-    /// Warns if the failed records of `source` would have nowhere to go. This is not an error, because a consumer
-    /// may never give up on a record.
-    pub(crate) async fn check_dead_letter_topic(self: &Arc<Self>, source: &Destination) {
-        if self.settings.creates_topics || names::is_dead_letter_topic(source.name()) {
-            return;
-        }
-        let topic = names::dead_letter_topic(source);
-        if matches!(self.look_up(&topic).await, Ok(None)) {
+    /// Creates the dead-letter topic that a consumer has named, and warns if its failed records would have nowhere to go.
+    /// That is not an error, because a consumer may never give up on a record.
+    pub(crate) async fn prepare_dead_letter_topic(self: &Arc<Self>, subscription: &Subscription) {
+        let source = &subscription.destination;
+        let problem = match &subscription.dead_letter_queue {
+            Some(queue) if queue == source => None,
+            Some(queue) => self.declare(queue, Purpose::DeadLetters).await.err(),
+            None if subscription.is_private() || source.is_temporary() => None,
+            None if names::is_dead_letter_topic(source.name()) => None,
+            None => self.check_default_dead_letter_topic(source).await,
+        };
+        if let Some(error) = problem {
             tracing::warn!(
-                topic,
-                "the dead-letter topic is missing, and `kafka.createTopics` is `false`; failed records will wait for it"
+                destination = %source,
+                %error,
+                "the dead-letter topic is not usable, so failed records will wait for it; `dead_letter_queue` names another"
             );
         }
+    }
+
+    async fn check_default_dead_letter_topic(
+        self: &Arc<Self>,
+        source: &Destination,
+    ) -> Option<ProviderError> {
+        let queue = dead_letter::default_queue(source).ok()?;
+        match self.look_up(queue.name()).await {
+            Ok(None) if !self.settings.creates_topics => {
+                Some(invalid_destination(&queue, "the topic is missing, and `kafka.createTopics` is `false`"))
+            }
+            Ok(_) => None,
+            Err(error) => error::permanent(&error, Operation::Write { topic: queue.name() }),
+        }
+    }
+
+    async fn create(
+        self: &Arc<Self>,
+        topic: &str,
+        is_temporary: bool,
+        purpose: Purpose,
+    ) -> Result<(), ProviderError> {
+        self.refused_topics.lock().retain(|_, (since, _)| since.elapsed() < REFUSAL_LIFETIME);
+        if let Some((_, error)) = self.refused_topics.lock().get(topic) {
+            return Err(error.clone());
+        }
+        let Err(error) = retry(|| self.create_topic(topic, is_temporary, purpose)).await else {
+            return Ok(());
+        };
+        let error = error::convert(&error, Operation::Create { topic });
+        self.refused_topics.lock().insert(topic.to_owned(), (Instant::now(), error.clone()));
+        Err(error)
     }
 
     async fn expect_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<i32> {
         self.look_up(topic).await?.ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))
     }
 
-    async fn create_topic(self: &Arc<Self>, name: &str, is_temporary: bool) -> KafkaResult<()> {
+    async fn create_topic(
+        self: &Arc<Self>,
+        name: &str,
+        is_temporary: bool,
+        purpose: Purpose,
+    ) -> KafkaResult<()> {
         let mut limit = self.settings.max_record_bytes;
         let partitions = self.settings.partitions.unwrap_or(BROKER_DEFAULT);
         let mut topic = NewTopic::new(name, partitions, TopicReplication::Fixed(BROKER_DEFAULT));
         if is_temporary {
             topic.num_partitions = 1;
             topic = topic.set("retention.ms", "3600000");
-        } else if names::is_dead_letter_topic(name) {
+        } else if purpose == Purpose::DeadLetters || names::is_dead_letter_topic(name) {
             limit = limit.max(DEAD_LETTER_BYTES - HEADROOM_BYTES);
             topic = topic.set("retention.ms", "-1");
         }
@@ -297,10 +404,12 @@ impl Cluster {
     }
 
     /// Returns the host and the port of each node.
-    async fn nodes(self: &Arc<Self>) -> KafkaResult<Vec<(String, u16)>> {
-        let cluster = Arc::clone(self);
+    async fn nodes(&self) -> KafkaResult<Vec<(String, u16)>> {
+        // A cluster logs each request for a topic that the user may not see.
+        let (requester, known) = (self.requester(), self.known_topics.lock().iter().next().cloned());
         blocking::run(move || {
-            let metadata = cluster.producer.client().fetch_metadata(Some(PROBE_TOPIC), REQUEST_TIMEOUT)?;
+            let topic = known.as_deref().unwrap_or(PROBE_TOPIC);
+            let metadata = requester.client().fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
             Ok(metadata.brokers().iter().map(|node| (node.host().to_owned(), node.port() as u16)).collect())
         })
         .await
@@ -308,9 +417,7 @@ impl Cluster {
 
     /// Creates a client for one request. Such requests are too rare to keep its threads and sockets.
     async fn admin(&self) -> KafkaResult<(Detached<AdminClient<DefaultClientContext>>, AdminOptions)> {
-        let mut properties = self.properties.clone();
-        // The client is a producer, which would otherwise ask for a producer id.
-        properties.set("enable.idempotence", "false");
+        let properties = without_idempotence(&self.properties);
         let admin = blocking::run(move || properties.create().map(Detached::new)).await?;
         let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
         Ok((admin, options.request_timeout(Some(2 * REQUEST_TIMEOUT))))
@@ -324,8 +431,11 @@ fn only_result(mut results: Vec<TopicResult>) -> KafkaResult<()> {
     }
 }
 
-pub(crate) fn topic_error(error: &KafkaError, topic: &str) -> ProviderError {
-    error::convert(error, &format!("topic `{topic}`"))
+/// Returns the properties for a client that sends nothing. It is a producer, which would otherwise ask for a producer id.
+fn without_idempotence(properties: &ClientConfig) -> ClientConfig {
+    let mut properties = properties.clone();
+    properties.set("enable.idempotence", "false");
+    properties
 }
 
 /// Repeats `request` until it succeeds, fails permanently or has failed for [`RETRY_TIMEOUT`].
@@ -333,46 +443,9 @@ pub(crate) async fn retry<T, F: Future<Output = KafkaResult<T>>>(request: impl F
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         match request().await {
-            Err(error) if error::permanent(&error, "").is_none() && Instant::now() < deadline => {}
+            Err(error) if !error::is_permanent(&error) && Instant::now() < deadline => {}
             result => return result,
         }
         sleep(RETRY_DELAY).await;
-    }
-}
-
-/// The producer's callbacks. The channel carries its errors until the connection is established.
-pub(crate) struct ProducerEvents(mpsc::UnboundedSender<(KafkaError, String)>, Option<Arc<Tokens>>);
-
-impl ClientContext for ProducerEvents {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
-
-    fn generate_oauth_token(&self, _config: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        oauth::hand_over(self.1.as_deref())
-    }
-
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        // The application itself reports why an attempt to connect has failed.
-        let level = if self.0.is_closed() { level } else { RDKafkaLogLevel::Debug };
-        error::log(level, facility, text);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        let _ = self.0.send((error, reason.to_owned()));
-    }
-}
-
-impl ProducerContext for ProducerEvents {
-    type DeliveryOpaque = Box<oneshot::Sender<KafkaResult<()>>>;
-
-    fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
-        let _ = sender.send(match result {
-            // librdkafka reports a record without an offset if it only infers the success from a later batch. That is
-            // wrong for a producer's first batch, because Kafka lets it start at any sequence number (KAFKA-15591).
-            Ok(record) if record.offset() < 0 => {
-                Err(KafkaError::MessageProduction(Code::OutOfOrderSequenceNumber))
-            }
-            Ok(_) => Ok(()),
-            Err((error, _)) => Err(error.clone()),
-        });
     }
 }

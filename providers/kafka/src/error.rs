@@ -1,11 +1,14 @@
 //! Classifies the errors of librdkafka, and forwards its log.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::ProviderError;
 use parking_lot::Mutex;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+
+use crate::names;
 
 pub(crate) const BROKER_NAME: &str = "Kafka";
 /// The time between warnings about failed connections. In an outage, each client reports dozens per second.
@@ -18,39 +21,103 @@ pub(crate) fn code(error: &KafkaError) -> Option<Code> {
     }
 }
 
-/// Converts an error that waiting cannot cure, and returns `None` for any other. `object` names the topic or group.
-pub(crate) fn permanent(error: &KafkaError, object: &str) -> Option<ProviderError> {
-    let code = code(error)?;
-    match code {
-        Code::TopicAuthorizationFailed
-        | Code::GroupAuthorizationFailed
-        | Code::ClusterAuthorizationFailed => {
-            Some(ProviderError::Security { reason: format!("{object}: {code}") })
-        }
-        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
-            Some(rejected(format!("{object}: the record exceeds the topic's `max.message.bytes`")))
-        }
-        Code::BadCompression
-        | Code::InconsistentGroupProtocol
-        | Code::InvalidConfig
-        | Code::InvalidGroupId
-        | Code::InvalidPartitions
-        | Code::InvalidRecord
-        | Code::InvalidSessionTimeout
-        | Code::InvalidTimestamp
-        | Code::InvalidTopic
-        | Code::NotImplemented
-        | Code::OffsetMetadataTooLarge
-        | Code::PolicyViolation
-        | Code::TopicDeletionDisabled => Some(rejected(format!("{object}: {code}"))),
-        _ => None,
+/// What a request was for. It tells which resource and which permission an error is about.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Operation<'a> {
+    Read { topic: &'a str, group: Option<&'a str> },
+    Write { topic: &'a str },
+    Create { topic: &'a str },
+    Delete { topic: &'a str },
+    DeleteGroup { group: &'a str },
+}
+
+impl Operation<'_> {
+    /// Explains which ACL is missing.
+    pub(crate) fn denied(self, code: Code) -> ProviderError {
+        let lacks = |permission: &str, kind: &str, name: &str| {
+            format!("the Kafka user lacks the permission {permission} on the {kind} `{name}`")
+        };
+        let reason = match self {
+            Self::Read { group: Some(group), .. } if code == Code::GroupAuthorizationFailed => {
+                format!(
+                    "{}; grant it, or name another group with `consumer_group`",
+                    lacks("READ", "group", group)
+                )
+            }
+            Self::Read { topic, .. } => lacks("READ", "topic", topic),
+            Self::Write { topic } => lacks("WRITE", "topic", topic),
+            Self::Create { topic } if names::is_temporary_topic(topic) => format!(
+                "{}; for request/reply over an existing topic, set the template's `reply_destination`",
+                lacks("CREATE", "topic", topic)
+            ),
+            Self::Create { topic } => format!("{}, which does not exist", lacks("CREATE", "topic", topic)),
+            Self::Delete { topic } => lacks("DELETE", "topic", topic),
+            Self::DeleteGroup { group } => lacks("DELETE", "group", group),
+        };
+        ProviderError::Security { reason }
     }
 }
 
+impl fmt::Display for Operation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Read { topic, group: Some(group) } => write!(f, "group `{group}` of topic `{topic}`"),
+            Self::Read { topic, group: None }
+            | Self::Write { topic }
+            | Self::Create { topic }
+            | Self::Delete { topic } => write!(f, "topic `{topic}`"),
+            Self::DeleteGroup { group } => write!(f, "group `{group}`"),
+        }
+    }
+}
+
+pub(crate) fn is_denial(code: Code) -> bool {
+    matches!(
+        code,
+        Code::TopicAuthorizationFailed | Code::GroupAuthorizationFailed | Code::ClusterAuthorizationFailed
+    )
+}
+
+/// Returns `true` for an error that waiting cannot cure.
+pub(crate) fn is_permanent(error: &KafkaError) -> bool {
+    code(error).is_some_and(|code| {
+        is_denial(code)
+            || matches!(
+                code,
+                Code::BadCompression
+                    | Code::InconsistentGroupProtocol
+                    | Code::InvalidConfig
+                    | Code::InvalidGroupId
+                    | Code::InvalidPartitions
+                    | Code::InvalidRecord
+                    | Code::InvalidSessionTimeout
+                    | Code::InvalidTimestamp
+                    | Code::InvalidTopic
+                    | Code::MessageBatchTooLarge
+                    | Code::MessageSizeTooLarge
+                    | Code::NotImplemented
+                    | Code::OffsetMetadataTooLarge
+                    | Code::PolicyViolation
+                    | Code::TopicDeletionDisabled
+            )
+    })
+}
+
+/// Converts an error that [is permanent](is_permanent), and returns `None` for any other.
+pub(crate) fn permanent(error: &KafkaError, operation: Operation<'_>) -> Option<ProviderError> {
+    Some(match code(error).filter(|_| is_permanent(error))? {
+        code if is_denial(code) => operation.denied(code),
+        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => {
+            rejected(format!("{operation}: the record exceeds the topic's `max.message.bytes`"))
+        }
+        code => rejected(format!("{operation}: {code}")),
+    })
+}
+
 /// Converts an error after which the operation cannot continue. Unless it is [`permanent`], the application reconnects.
-pub(crate) fn convert(error: &KafkaError, object: &str) -> ProviderError {
-    permanent(error, object).unwrap_or_else(|| {
-        tracing::warn!(%error, object, "a request to Kafka failed");
+pub(crate) fn convert(error: &KafkaError, operation: Operation<'_>) -> ProviderError {
+    permanent(error, operation).unwrap_or_else(|| {
+        tracing::warn!(%error, object = %operation, "a request to Kafka failed");
         ProviderError::ConnectionLost
     })
 }

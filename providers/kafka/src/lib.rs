@@ -3,8 +3,8 @@
 //! Applications do not call this crate. They enable the `kafka` feature of `corriere` and change their connection
 //! URL. The "Kafka" chapter of the user guide describes the behaviour.
 //!
-//! A connection has one idempotent producer, and one member of a consumer group for each queue or subscription. The
-//! provider kit distributes a member's records among the workers, keeps each key in order, and retries failures. A
+//! A connection has an idempotent producer once it sends, and a reader and a member of a consumer group for each queue or
+//! subscription. The provider kit distributes the records among the workers, keeps each key in order, and retries failures. A
 //! *ledger* for each partition turns the acknowledgements, which arrive in any order, into an offset to commit.
 
 mod blocking;
@@ -13,6 +13,7 @@ mod error;
 mod link;
 mod names;
 mod oauth;
+mod producer;
 mod receiver;
 mod record;
 mod settings;
@@ -20,7 +21,7 @@ mod settings;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::{Capability, Cursor, ProviderError};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
@@ -53,6 +54,10 @@ impl Driver for KafkaDriver {
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         names::check(destination)
+    }
+
+    fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
+        cursor.group.as_deref().map_or(Ok(()), names::check_group)
     }
 
     fn check_message(

@@ -1,26 +1,25 @@
 //! The connection to a cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Batch, Confirm, Context, Link, Subscription, invalid_destination};
 use parking_lot::Mutex;
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::producer::BaseRecord;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, GroupDeletion, retry, topic_error};
+use crate::cluster::{Cluster, GroupDeletion, Lane, Purpose, retry};
+use crate::error::{self, Operation};
+use crate::names;
+use crate::producer::Producer;
 use crate::receiver::KafkaReceiver;
 use crate::record::{Envelope, Record, Tag};
 use crate::settings::Settings;
-use crate::{error, names};
 
-const FULL_BUFFER_DELAY: Duration = Duration::from_millis(10);
+/// The size from which a dead letter is compressed. A smaller one fits into any topic with a usual limit.
+const LARGE_LETTER_BYTES: usize = 64 * 1024;
 
 /// Encodes a message, unless it would exceed the size limit with `spare_bytes` more.
 pub(crate) fn encode(
@@ -29,7 +28,7 @@ pub(crate) fn encode(
     message: &Message,
     spare_bytes: usize,
 ) -> Result<Record, ProviderError> {
-    let record = Record::new(destination, message, None);
+    let record = Record::new(destination, message);
     let (bytes, limit) = (record.bytes + spare_bytes, settings.max_record_bytes);
     if bytes > limit {
         return Err(error::rejected(format!(
@@ -59,32 +58,6 @@ impl KafkaLink {
         }
         Ok(Self { context, cluster, temporary_topics: Mutex::default() })
     }
-
-    /// Puts `record` into the producer's buffer, and returns the channel for its delivery report.
-    async fn enqueue(
-        &self,
-        record: &mut Record,
-        deadline: Instant,
-    ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
-        let (sender, report) = oneshot::channel();
-        let mut native =
-            BaseRecord::<[u8], [u8], _>::with_opaque_to(&record.envelope.topic, Box::new(sender));
-        native.key = record.key.as_deref();
-        native.payload = record.payload.as_deref();
-        native.headers = record.headers.take();
-        loop {
-            match self.cluster.producer.send(native) {
-                Ok(()) => return Ok(report),
-                Err((KafkaError::MessageProduction(Code::QueueFull), returned))
-                    if Instant::now() < deadline =>
-                {
-                    native = returned;
-                }
-                Err((error, _)) => return Err(error),
-            }
-            sleep(FULL_BUFFER_DELAY).await;
-        }
-    }
 }
 
 #[async_trait]
@@ -102,7 +75,7 @@ impl Link for KafkaLink {
         letter: &Message,
         original: &Tag,
     ) -> Result<Record, ProviderError> {
-        Ok(Record::new(destination, letter, Some(original)))
+        Ok(Record::dead_letter(destination, letter, original))
     }
 
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
@@ -110,29 +83,35 @@ impl Link for KafkaLink {
         let mut records = Vec::with_capacity(batch.records.len());
         for record in batch.records {
             let Envelope { destination, topic, .. } = &record.envelope;
+            let is_large_letter = record.is_dead_letter && record.bytes >= LARGE_LETTER_BYTES;
+            // A new producer connects while the topic is declared.
+            let producer =
+                self.cluster.producer(if is_large_letter { Lane::Compressed } else { Lane::Ordinary }).await;
+            let producer = producer.map_err(|error| error::rejected(error.to_string()))?;
             if !destination.is_temporary() {
                 if !self.cluster.is_known(topic) {
-                    self.cluster.declare(destination).await?;
+                    let purpose = if record.is_dead_letter { Purpose::DeadLetters } else { Purpose::Send };
+                    self.cluster.declare(destination, purpose).await?;
                 }
-                records.push(record);
+                records.push((record, producer));
             } else if self.cluster.has_temporary(topic).await? {
-                records.push(record);
+                records.push((record, producer));
             } else if !batch.is_transaction {
                 return Err(invalid_destination(destination, "the temporary destination has been deleted"));
             }
         }
         let mut reports = Vec::with_capacity(records.len());
-        for mut record in records {
-            match self.enqueue(&mut record, batch.deadline).await {
-                Ok(report) => reports.push((record.envelope, report)),
-                Err(error) => return Err(send_error(&self.cluster, &record.envelope, &error)),
+        for (mut record, producer) in records {
+            match producer.enqueue(&mut record, batch.deadline).await {
+                Ok(report) => reports.push((record.envelope, producer, report)),
+                Err(error) => return Err(send_error(&self.cluster, &producer, &record.envelope, &error)),
             }
         }
         let cluster = Arc::clone(&self.cluster);
         Ok(Box::pin(async move {
-            for (envelope, report) in reports {
+            for (envelope, producer, report) in reports {
                 if let Err(error) = report.await.unwrap_or(Err(KafkaError::Canceled)) {
-                    return Err(send_error(&cluster, &envelope, &error));
+                    return Err(send_error(&cluster, &producer, &envelope, &error));
                 }
             }
             Ok(())
@@ -145,23 +124,25 @@ impl Link for KafkaLink {
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let group = names::subscription_group(kind, self.context.options().client_id.as_deref());
+        let group = group.ok_or_else(|| self.context.unknown_subscription(kind))?;
         match retry(|| self.cluster.delete_group(&group)).await {
             Ok(GroupDeletion::Deleted) => Ok(()),
             Ok(GroupDeletion::NotFound) => Err(self.context.unknown_subscription(kind)),
             Ok(GroupDeletion::InUse) => Err(self.context.subscription_in_use(kind, "another connection")),
-            Err(error) => Err(error::convert(&error, &format!("group `{group}`"))),
+            Err(error) => Err(error::convert(&error, Operation::DeleteGroup { group: &group })),
         }
     }
 
     async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
-        self.cluster.declare(&proposed).await?;
+        self.cluster.declare(&proposed, Purpose::Receive).await?;
         self.temporary_topics.lock().push(names::topic(&proposed));
         Ok(proposed)
     }
 
     async fn delete_temporary(&self, destination: &Destination) -> Result<(), ProviderError> {
         let topic = names::topic(destination);
-        retry(|| self.cluster.delete_topic(&topic)).await.map_err(|error| topic_error(&error, &topic))?;
+        let deleted = retry(|| self.cluster.delete_topic(&topic)).await;
+        deleted.map_err(|error| error::convert(&error, Operation::Delete { topic: &topic }))?;
         self.temporary_topics.lock().retain(|other| *other != topic);
         Ok(())
     }
@@ -193,11 +174,21 @@ async fn delete_topics(cluster: Arc<Cluster>, topics: Vec<String>) {
 }
 
 /// Converts the error of a send. Unless it is permanent, a listener retries without counting an attempt.
-fn send_error(cluster: &Cluster, envelope: &Envelope, error: &KafkaError) -> ProviderError {
+fn send_error(
+    cluster: &Cluster,
+    producer: &Producer,
+    envelope: &Envelope,
+    error: &KafkaError,
+) -> ProviderError {
     let Envelope { destination, topic, message_id } = envelope;
     // The topic may have been deleted.
     cluster.forget(topic);
-    error::permanent(error, &format!("topic `{topic}`")).unwrap_or_else(|| ProviderError::ResourceExhausted {
+    let operation = Operation::Write { topic };
+    if producer.is_denied() {
+        cluster.drop_denied_producers();
+        return operation.denied(Code::TopicAuthorizationFailed);
+    }
+    error::permanent(error, operation).unwrap_or_else(|| ProviderError::ResourceExhausted {
         message_id: message_id.as_ref().map(ToString::to_string).unwrap_or_default(),
         destination: destination.to_string(),
         reason: error.to_string(),

@@ -1,10 +1,12 @@
 //! The names of topics and consumer groups.
 
+use corriere_core::Destination;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{ConnectionId, Destination};
 use corriere_provider_kit::invalid_destination;
 
 const MAX_TOPIC_BYTES: usize = 249;
+const MAX_GROUP_BYTES: usize = 255;
+const TEMPORARY_PREFIX: &str = "corriere.temp.";
 /// The length of the longest prefix of a dead-letter topic.
 const RESERVED_BYTES: usize = "DLQ.topic.".len();
 
@@ -19,6 +21,15 @@ pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
     Ok(())
 }
 
+pub(crate) fn check_group(group: &str) -> Result<(), String> {
+    if group.trim().is_empty() || group.len() > MAX_GROUP_BYTES || group.contains(char::is_control) {
+        return Err(format!(
+            "`consumer_group` must have 1 to {MAX_GROUP_BYTES} bytes, and no control characters"
+        ));
+    }
+    Ok(())
+}
+
 fn is_allowed(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '.' | '_' | '-')
 }
@@ -27,13 +38,13 @@ pub(crate) fn is_dead_letter_topic(topic: &str) -> bool {
     topic.starts_with("DLQ.")
 }
 
-pub(crate) fn dead_letter_topic(source: &Destination) -> String {
-    format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name())
+pub(crate) fn is_temporary_topic(topic: &str) -> bool {
+    topic.starts_with(TEMPORARY_PREFIX)
 }
 
 pub(crate) fn topic(destination: &Destination) -> String {
     if destination.is_temporary() {
-        format!("corriere.temp.{}", destination.name().replace(|character| !is_allowed(character), "-"))
+        format!("{TEMPORARY_PREFIX}{}", destination.name().replace(|character| !is_allowed(character), "-"))
     } else {
         destination.name().to_owned()
     }
@@ -43,10 +54,10 @@ pub(crate) fn queue_group(topic: &str) -> String {
     format!("corriere.queue.{topic}")
 }
 
-/// Returns the group of a topic subscription. An unnamed subscription gets a new group with each call.
-pub(crate) fn subscription_group(kind: &SubscriptionKind, client_id: Option<&str>) -> String {
-    match kind {
-        SubscriptionKind::Unnamed => format!("corriere.subscriber.{}", ConnectionId::unique()),
+/// Returns the group of a topic subscription. An unnamed one needs none, because nobody continues from its position.
+pub(crate) fn subscription_group(kind: &SubscriptionKind, client_id: Option<&str>) -> Option<String> {
+    Some(match kind {
+        SubscriptionKind::Unnamed => return None,
         SubscriptionKind::Durable(name) => {
             // Unescaped, client `a.b` with subscription `c` would share the group of client `a` with `b.c`.
             let client = client_id.unwrap_or_default().replace('%', "%25").replace('.', "%2E");
@@ -54,5 +65,5 @@ pub(crate) fn subscription_group(kind: &SubscriptionKind, client_id: Option<&str
         }
         SubscriptionKind::Shared(name) => format!("corriere.shared.{name}"),
         SubscriptionKind::SharedDurable(name) => format!("corriere.shared-durable.{name}"),
-    }
+    })
 }

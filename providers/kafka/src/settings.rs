@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{ConnectOptions, ProviderError};
+use corriere_core::Timestamp;
+use corriere_core::provider::{ConnectOptions, ProviderError, StartPosition};
 use corriere_core::user_info::redact_user_info;
 use corriere_provider_kit::split_options;
 use rdkafka::ClientConfig;
@@ -26,6 +27,9 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "corriere"),
     ("socket.keepalive.enable", "true"),
     ("reconnect.backoff.max.ms", "2000"),
+    // A client that bootstraps again after an outage can lose track of its partitions' leaders for good. The application
+    // opens a new connection instead, if the known nodes stay away.
+    ("metadata.recovery.strategy", "none"),
     // New partitions are noticed after this time.
     ("topic.metadata.refresh.interval.ms", "30000"),
     // A record for a deleted topic fails after this time. Later confirmations wait for it.
@@ -57,15 +61,6 @@ const FIXED: &[(&str, &str)] = &[
     ("group.protocol", "classic"),
 ];
 
-/// The position at which a new consumer group starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
-    Earliest,
-    Latest,
-    /// The first record at or after this time, in milliseconds since the Unix epoch.
-    Time(i64),
-}
-
 /// A cluster's address and the `kafka.*` options.
 #[derive(Clone)]
 pub(crate) struct Settings {
@@ -79,7 +74,7 @@ pub(crate) struct Settings {
     /// The number of partitions of a created topic. Default: the broker's `num.partitions`.
     pub(crate) partitions: Option<i32>,
     /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
-    pub(crate) start: Option<Start>,
+    pub(crate) start: Option<StartPosition>,
     /// The consumer group of all queues. Default: one group for each queue.
     pub(crate) queue_group: Option<String>,
     /// The size limit of a sent record.
@@ -235,7 +230,7 @@ impl fmt::Debug for Settings {
 fn advice(property: &str) -> Option<&'static str> {
     match property {
         "allow.auto.create.topics" => Some("use `kafka.createTopics`"),
-        "auto.offset.reset" => Some("use `kafka.start`"),
+        "auto.offset.reset" => Some("use `kafka.start`, or a listener's `start_position`"),
         "bootstrap.servers" | "metadata.broker.list" => {
             Some("list the servers in the URL, separated by commas")
         }
@@ -264,12 +259,12 @@ fn parse_positive(value: &str) -> Result<i32, &'static str> {
     }
 }
 
-fn parse_start(value: &str) -> Result<Start, &'static str> {
+fn parse_start(value: &str) -> Result<StartPosition, &'static str> {
     match value {
-        "earliest" => Ok(Start::Earliest),
-        "latest" => Ok(Start::Latest),
+        "earliest" => Ok(StartPosition::Earliest),
+        "latest" => Ok(StartPosition::Latest),
         _ => match value.parse::<jiff::Timestamp>() {
-            Ok(time) => Ok(Start::Time(time.as_millisecond().max(0))),
+            Ok(time) => Ok(StartPosition::Time(Timestamp(time.as_millisecond().try_into().unwrap_or(0)))),
             Err(_) => Err("expected `earliest`, `latest` or a time such as `2026-01-31T08:00:00Z`"),
         },
     }

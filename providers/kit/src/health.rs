@@ -55,7 +55,11 @@ struct State {
 }
 
 impl Health {
-    pub(crate) fn new(context: &Arc<Context>, destination: &Destination, expects_confirmations: bool) -> Self {
+    pub(crate) fn new(
+        context: &Arc<Context>,
+        destination: &Destination,
+        expects_confirmations: bool,
+    ) -> Self {
         let refusal = context.take_refusal(destination).filter(|_| expects_confirmations);
         Self(Arc::new(Shared {
             context: Arc::clone(context),

@@ -210,7 +210,12 @@ pub struct Decoder {
 impl Decoder {
     /// Returns what [`decode`] would.
     #[must_use]
-    pub fn decode(&mut self, destination: &Destination, headers: &[(&str, &[u8])], payload: &[u8]) -> Message {
+    pub fn decode(
+        &mut self,
+        destination: &Destination,
+        headers: &[(&str, &[u8])],
+        payload: &[u8],
+    ) -> Message {
         if let Some(message) = self.decode_similar(destination, headers, payload) {
             return message;
         }
@@ -241,9 +246,15 @@ impl Decoder {
         self.previous = Some((template, body_type.to_owned()));
     }
 
-    fn decode_similar(&self, destination: &Destination, headers: &[(&str, &[u8])], payload: &[u8]) -> Option<Message> {
+    fn decode_similar(
+        &self,
+        destination: &Destination,
+        headers: &[(&str, &[u8])],
+        payload: &[u8],
+    ) -> Option<Message> {
         let (previous, body_type) = self.previous.as_ref()?;
-        if headers.len() != self.headers.len() || previous.headers().destination.as_ref() != Some(destination) {
+        if headers.len() != self.headers.len() || previous.headers().destination.as_ref() != Some(destination)
+        {
             return None;
         }
         let mut jms_headers = previous.headers().clone();
@@ -258,7 +269,8 @@ impl Decoder {
                 _ => {}
             }
         }
-        let mut message = Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
+        let mut message =
+            Message::new(decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())));
         *message.headers_mut() = jms_headers;
         *message.properties_mut_unchecked() = previous.properties().clone();
         Some(message)
@@ -340,7 +352,8 @@ impl HeaderWriter {
 
     fn finish(mut self) -> Vec<(Cow<'static, str>, String)> {
         if !self.types.is_empty() {
-            let entries = self.types.iter().map(|(index, type_name)| format!("{}={type_name}", self.headers[*index].0));
+            let entries =
+                self.types.iter().map(|(index, type_name)| format!("{}={type_name}", self.headers[*index].0));
             let list = Vec::from_iter(entries).join(",");
             self.headers.push((Cow::Borrowed(HEADER_TYPES), list));
         }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Cursor, 
-    ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+use corriere_core::provider::{
+    ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
 };
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;

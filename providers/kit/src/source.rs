@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt, Subscribe,
-    SubscriptionKind,
+    Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt,
+    Subscribe, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
 use tokio::sync::{mpsc, oneshot};
@@ -463,7 +463,11 @@ impl<L: Link> Task<L> {
         let Subscription { destination, health, .. } = &self.config.subscription;
         health.set_dead_letters(oldest.map(|(_, error)| {
             let reason = format!("cannot dead-letter a message from `{destination}`: {error}").into();
-            if self.window.is_full() { ConsumerProblem::Down(reason) } else { ConsumerProblem::Degraded(reason) }
+            if self.window.is_full() {
+                ConsumerProblem::Down(reason)
+            } else {
+                ConsumerProblem::Degraded(reason)
+            }
         }));
     }
 

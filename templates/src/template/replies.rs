@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Clock, Connection, Destination, ConnectionFactory, Error, Message, Selector, Session};
+use corriere_core::{Clock, Connection, ConnectionFactory, Destination, Error, Message, Selector, Session};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -191,7 +191,8 @@ fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
     let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix"))) else {
         return queue;
     };
-    let can_filter = |destination: &Destination| provider.check_destination(destination, Some(&selector)).is_ok();
+    let can_filter =
+        |destination: &Destination| provider.check_destination(destination, Some(&selector)).is_ok();
     match Destination::topic(queue.name()) {
         Ok(topic) if !can_filter(&queue) && can_filter(&topic) => topic,
         _ => queue,

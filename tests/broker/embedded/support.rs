@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
+    Dispatch, Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
     provider_for,
 };
 use corriere_core::{

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId};
-use corriere_core::provider::{Cursor, AcknowledgeMode, Command, Credit, Subscribe, SubscriptionKind};
+use corriere_core::provider::{AcknowledgeMode, Command, Credit, Cursor, Subscribe, SubscriptionKind};
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
 use corriere_store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,

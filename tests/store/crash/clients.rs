@@ -10,9 +10,9 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
 use corriere_core::message::FORWARDED_FROM;
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Dispatch, SendMessage, Subscribe,
-    SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Cursor, Dispatch, SendMessage,
+    Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId, StepLimits};
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Cause, Command, Credit, Cursor, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, Destination, ProducerId, RedeliveryPolicy, SessionId, SubscriptionId, TransactionId, Xid,

@@ -18,8 +18,8 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy};
 use corriere_core::message::{DUPLICATE_ID, RETAIN};
-use corriere_core::provider::{Cursor, 
-    AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, MailboxCommand, MailboxFilter,
+use corriere_core::provider::{
+    AcceptorCommand, Ack, AckKind, AcknowledgeMode, Command, Credit, Cursor, MailboxCommand, MailboxFilter,
     OpenMailbox, ProviderError, RemotePeer, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::quota::{Ledger, Quotas, Resource};

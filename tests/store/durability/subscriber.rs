@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use corriere_core::id::{ConnectionId, ProducerId, SessionId, SubscriptionId, TransactionId};
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, Cursor, DeliverySink,
+    Dispatch, Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe,
+    SubscriptionKind,
 };
 use corriere_core::{Destination, Message, MessageId};
 use tokio::sync::Notify;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, Capability, Command, ConnectOptions, Credit, DeliverySink, Dispatch, Event,
+use corriere_core::provider::{
+    Ack, AckKind, Capability, Command, ConnectOptions, Credit, Cursor, DeliverySink, Dispatch, Event,
     ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{

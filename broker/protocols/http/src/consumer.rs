@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, Cause, Command, ConnectOptions, Credit, Dispatch, Event, Provider, ProviderError, Receipt,
-    Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, Cause, Command, ConnectOptions, Credit, Cursor, Dispatch, Event, Provider, ProviderError,
+    Receipt, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
 use corriere_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};

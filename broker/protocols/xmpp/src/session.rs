@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, Command, Confirmation, Credit, Dispatch, Event, Receipt, SendMessage, Subscribe,
+use corriere_core::provider::{
+    Ack, AckKind, Command, Confirmation, Credit, Cursor, Dispatch, Event, Receipt, SendMessage, Subscribe,
     SubscriptionKind,
 };
 use corriere_core::xml::Element;

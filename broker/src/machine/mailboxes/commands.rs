@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::advisory::is_advisory_topic;
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, Credit, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
+use corriere_core::provider::{
+    Ack, AckKind, Credit, Cursor, MailboxCommand, MailboxFilter, OpenMailbox, ProviderError, Subscribe,
     SubscriptionKind,
 };
 use corriere_core::{Destination, DestinationKind, SessionId, SubscriptionId};

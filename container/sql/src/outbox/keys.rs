@@ -17,11 +17,7 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
 /// Returns the key of the rows that must be published in order with `message`: those of its group, or else
 /// those of its `sender`. The key is empty if it has neither.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
-    property(message, GROUP_ID)
-        .as_deref()
-        .or(sender)
-        .map(|group| scoped(message, group))
-        .unwrap_or_default()
+    property(message, GROUP_ID).as_deref().or(sender).map(|group| scoped(message, group)).unwrap_or_default()
 }
 
 pub(crate) fn destination(message: &Message) -> String {

@@ -13,7 +13,9 @@ use crate::dead_letter;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
-use crate::provider::{Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind};
+use crate::provider::{
+    Capability, Command, Confirmation, Cursor, ProviderError, Subscribe, SubscriptionKind,
+};
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::setters::setters;

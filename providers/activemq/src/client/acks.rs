@@ -106,7 +106,13 @@ impl State {
     }
 
     /// Leaves `ranges` to the broker's dead-letter queue, and sends the letters for the consumer's own.
-    fn dead_letter(&mut self, id: SubscriptionId, ranges: &[AckRange], cause: &Cause, wants_response: bool) -> Receipt {
+    fn dead_letter(
+        &mut self,
+        id: SubscriptionId,
+        ranges: &[AckRange],
+        cause: &Cause,
+        wants_response: bool,
+    ) -> Receipt {
         let receipt = self.send_poison_acks(id, ranges, cause, wants_response);
         self.send_dead_letters(id, cause).unwrap_or(receipt)
     }

@@ -33,13 +33,19 @@ impl State {
             letter.headers_mut().destination = Some((*queue).clone());
             self.letters_sent += 1;
             // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
-            renew_id(&mut letter, MessageId { producer: producer.to_string().into(), sequence: self.letters_sent });
+            renew_id(
+                &mut letter,
+                MessageId { producer: producer.to_string().into(), sequence: self.letters_sent },
+            );
             let context = RequestContext::Send {
                 message_id: letter.headers().message_id.clone(),
                 destination: letter.headers().destination.clone(),
             };
-            let envelope =
-                Envelope { response_required: true, producer_id: Some(producer.clone()), ..Envelope::default() };
+            let envelope = Envelope {
+                response_required: true,
+                producer_id: Some(producer.clone()),
+                ..Envelope::default()
+            };
             let pending = PendingLetter { subscription: id, arrival, cause: cause.clone() };
             let send = Outgoing::Send(Arc::new(letter), Box::new(envelope));
             receipt = self.request(send, context, PendingAction::LetterSent(Box::new(pending)));

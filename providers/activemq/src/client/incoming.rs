@@ -100,7 +100,11 @@ impl State {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
                 let reason = format!("redelivery limit exceeded after {failures} failed deliveries");
                 if subscription.sends_letter_of(&converted) {
-                    subscription.push_rejected(message.message_id.clone().unwrap_or_default(), converted, failures);
+                    subscription.push_rejected(
+                        message.message_id.clone().unwrap_or_default(),
+                        converted,
+                        failures,
+                    );
                     drop(self.send_dead_letters(id, &Cause::failure(reason)));
                 } else {
                     self.reject_message(single_ack(dispatch, message), &reason);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use corriere_core::{Clock, TransactionId};
 use corriere_core::collections::{LookupMap, LookupSet};
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
-    BranchRequest, Capabilities, Capability, Cause, Confirmation, Confirmer, Dispatch, Event, ListedSubscription,
-    ProviderError, Receipt,
+    BranchRequest, Capabilities, Capability, Cause, Confirmation, Confirmer, Dispatch, Event,
+    ListedSubscription, ProviderError, Receipt,
 };
+use corriere_core::{Clock, TransactionId};
 use tokio::time::Instant;
 
 use super::error::RequestContext;

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, Command, Credit, Cursor, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     AcknowledgeMode, ConnectionFactory, Destination, Message as CoreMessage, MessageId as CoreMessageId,

@@ -6,7 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// The default of a broker's `offset.metadata.max.bytes`.
 const MAX_METADATA_BYTES: usize = 4_096;
+/// No more entries fit, because each takes at least as many bytes as `[1,1],`.
+const MAX_ENTRIES: usize = MAX_METADATA_BYTES / 6;
 const METADATA_PREFIX: &str = "corriere:";
+
+/// Checkpoints by partition.
+pub(super) type Commit = Vec<(i32, Checkpoint)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -62,7 +67,10 @@ impl Checkpoint {
             if METADATA_PREFIX.len() + json.len() <= MAX_METADATA_BYTES {
                 return format!("{METADATA_PREFIX}{json}");
             }
-            let entries = fitted.settled.len().max(fitted.failures.len()) * 3 / 4;
+            // The next owner must flag the records that it repeats.
+            let settled_end = fitted.settled_ranges().last().map_or(0, |range| range.end);
+            fitted.delivered_end = fitted.delivered_end.max(settled_end);
+            let entries = (fitted.settled.len().max(fitted.failures.len()) * 3 / 4).min(MAX_ENTRIES);
             fitted.settled.truncate(entries);
             fitted.failures.truncate(entries);
         }

@@ -1,9 +1,14 @@
-//! Consumes one queue or subscription as a member of its consumer group.
+//! Consumes one queue or subscription. A *member* of its consumer group learns which partitions the receiver owns and
+//! commits their progress, and a *reader* fetches them. A subscription without a name has no group.
 
 mod checkpoint;
+mod client;
+mod followers;
+mod health;
 mod ledger;
 mod member;
 mod partition;
+mod reader;
 mod turn;
 
 use std::collections::HashMap;
@@ -12,26 +17,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, StartPosition};
 use corriere_provider_kit::{Incoming, Receiver, Subscription, Window};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::checkpoint::Checkpoint;
+use self::checkpoint::{Checkpoint, Commit};
+use self::client::Rebalance;
 use self::ledger::Ledger;
-use self::member::{Commit, Member, Rebalance};
+use self::member::Member;
 use self::partition::Partition;
+use self::reader::{Reader, Survey};
 use crate::blocking::Detached;
-use crate::cluster::{Cluster, REQUEST_TIMEOUT, retry};
+use crate::cluster::{Cluster, Purpose, REQUEST_TIMEOUT, retry};
+use crate::error::{self, Operation};
+use crate::names;
 use crate::record::Tag;
-use crate::settings::Start;
-use crate::{error, names};
+use crate::settings::Settings;
 
 /// The time between commits while records are being settled.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
-const LAG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a handover or a durable acknowledgement waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receive that does not wait for messages still waits to join the group.
@@ -41,20 +48,33 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The number of records that one partition supplies before the next has its turn.
 const RECORDS_PER_ROUND: usize = 256;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Membership {
+    /// The member has been waiting for its first assignment since this time.
+    Joining(Instant),
+    /// The receiver knows which partitions it owns.
+    Joined,
+    /// The group has given the member's partitions to others, and it has to join again.
+    Evicted,
+}
+
 pub(crate) struct KafkaReceiver {
     cluster: Arc<Cluster>,
     subscription: Subscription,
-    topic: String,
-    group: String,
-    /// The assigned partitions. They refer to the consumer, so they must be dropped before `member`.
+    topic: Arc<str>,
+    group: Option<String>,
+    /// The assigned partitions. They refer to the reader, so they must be dropped first.
     partitions: Vec<Partition>,
-    member: Detached<Member>,
+    reader: Detached<Reader>,
+    member: Option<Detached<Member>>,
+    membership: Membership,
     wake: Arc<Notify>,
-    /// The start positions that the group did not accept before this member had joined.
+    /// The start positions that no group has stored.
     uncommitted_starts: HashMap<i32, Checkpoint>,
     /// The index of the partition that last supplied records.
     cursor: usize,
-    has_joined: bool,
+    /// Whether a survey has found that Kafka answers the reader's fetches.
+    has_fetched: bool,
     /// The last time at which the receiver had a consumer.
     last_used: Instant,
     /// The time at which the revoked partitions are given up, even if they have unsettled records.
@@ -62,8 +82,12 @@ pub(crate) struct KafkaReceiver {
     /// The commit that is in flight. There is at most one, so that they cannot overtake each other.
     commit: Option<oneshot::Receiver<KafkaResult<Commit>>>,
     has_commit_failed: bool,
+    /// The start of the first commit since the last one that succeeded.
+    uncommitted_since: Option<Instant>,
     next_commit: Instant,
-    next_lag_report: Instant,
+    next_held_update: Instant,
+    survey: Option<oneshot::Receiver<KafkaResult<Survey>>>,
+    next_survey: Instant,
 }
 
 impl KafkaReceiver {
@@ -72,53 +96,80 @@ impl KafkaReceiver {
         subscription: &Subscription,
         client_id: Option<&str>,
     ) -> Result<Self, ProviderError> {
-        let Subscription { destination, kind, .. } = subscription;
-        let (topic, settings) = (names::topic(destination), &cluster.settings);
-        let (group, mut start) = if destination.is_topic() {
-            let start = if kind.is_durable() { settings.start } else { None };
-            (names::subscription_group(kind, client_id), start.unwrap_or(Start::Latest))
-        } else if destination.is_temporary() {
-            (names::queue_group(&topic), Start::Earliest)
-        } else {
-            let group = settings.queue_group.clone().unwrap_or_else(|| names::queue_group(&topic));
-            (group, settings.start.unwrap_or(Start::Earliest))
-        };
-        if subscription.is_retroactive {
-            start = Start::Earliest;
-        }
+        let (destination, settings) = (&subscription.destination, &cluster.settings);
+        let ids = Vec::from_iter(0..cluster.declare(destination, Purpose::Receive).await?);
+        cluster.prepare_dead_letter_topic(subscription).await;
 
-        let ids = Vec::from_iter(0..cluster.declare(destination).await?);
-        cluster.check_dead_letter_topic(destination).await;
+        let topic: Arc<str> = names::topic(destination).into();
+        let group = group_of(subscription, settings, client_id);
         let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
-        properties.set("group.id", &group);
-        let member =
-            Member::create(properties, cluster.tokens.clone(), topic.clone(), Arc::clone(&wake)).await;
-        let member = member.map_err(|error| error::rejected(error.to_string()))?;
-        let failed = |error: KafkaError| error::convert(&error, &describe(&group, &topic));
-        let uncommitted_starts = retry(|| member.fix_start(&ids, start)).await.map_err(failed)?;
-        if destination.is_temporary() {
-            member.take_alone(ids);
-        } else {
-            member.join().map_err(failed)?;
+        // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
+        properties.set("group.id", group.as_deref().or(settings.queue_group.as_deref()).unwrap_or(&topic));
+        let invalid = |error: KafkaError| error::rejected(error.to_string());
+        let tokens = || cluster.tokens.clone();
+        let reader = Reader::create(properties.clone(), tokens(), Arc::clone(&topic), Arc::clone(&wake));
+        let reader = reader.await.map_err(invalid)?;
+        let mut member = None;
+        if group.is_some() {
+            let created = Member::create(properties, tokens(), Arc::clone(&topic), Arc::clone(&wake));
+            member = Some(created.await.map_err(invalid)?);
         }
-        Ok(Self {
+        let now = Instant::now();
+        let mut receiver = Self {
             cluster: Arc::clone(cluster),
             subscription: subscription.clone(),
             topic,
             group,
             partitions: Vec::new(),
+            reader,
             member,
+            membership: Membership::Joining(now),
             wake,
-            uncommitted_starts: uncommitted_starts.into_iter().collect(),
+            uncommitted_starts: HashMap::new(),
             cursor: 0,
-            has_joined: false,
-            last_used: Instant::now(),
+            has_fetched: false,
+            last_used: now,
             handover_deadline: None,
             commit: None,
             has_commit_failed: false,
-            next_commit: Instant::now(),
-            next_lag_report: Instant::now(),
-        })
+            uncommitted_since: None,
+            next_commit: now,
+            next_held_update: now,
+            survey: None,
+            next_survey: now,
+        };
+        Box::pin(receiver.start(&ids)).await.map_err(|error| receiver.failed(&error))?;
+        receiver.last_used = Instant::now();
+        Ok(receiver)
+    }
+
+    /// Fixes where the partitions `ids` start, and asks for them.
+    async fn start(&mut self, ids: &[i32]) -> KafkaResult<()> {
+        let start = start_of(&self.subscription, &self.cluster.settings);
+        let client = self.reader.client();
+        let starts = match self.member.as_deref() {
+            Some(member) => tokio::select! {
+                starts = retry(|| member.fix_start(ids, start)) => starts?,
+                error = member.wait_for_refusal() => return Err(error),
+            },
+            None => retry(|| client.find_start(ids, start)).await?,
+        };
+        self.uncommitted_starts.extend(starts);
+        // Nobody competes for a temporary queue, and a broker makes a new group wait for further members.
+        if let Some(member) = self.member.as_deref()
+            && !self.subscription.destination.is_temporary()
+        {
+            return member.join();
+        }
+        self.assign(ids).await
+    }
+
+    fn operation(&self) -> Operation<'_> {
+        Operation::Read { topic: &self.topic, group: self.group.as_deref() }
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.member.as_deref().is_some_and(Member::is_evicted)
     }
 
     fn partition(&mut self, id: i32) -> Option<&mut Partition> {
@@ -137,15 +188,22 @@ impl KafkaReceiver {
                 break;
             }
             self.cursor = (self.cursor + 1) % self.partitions.len();
+            has_advanced |= self.partitions[self.cursor].release_followers(window);
             for _ in 0..RECORDS_PER_ROUND {
-                match self.partitions[self.cursor].feed(&self.subscription.destination, window) {
+                if !window.has_demand() {
+                    break;
+                }
+                match self.partitions[self.cursor].feed(window) {
                     Ok(true) => has_advanced = true,
                     Ok(false) => break,
                     Err(error) => self.tolerate(&error)?,
                 }
-                if !window.has_demand() {
-                    break;
-                }
+            }
+        }
+        for incoming in window.take_followers() {
+            has_advanced = true;
+            if let Some(partition) = self.partition(incoming.tag.partition) {
+                partition.set_aside(incoming);
             }
         }
         Ok(has_advanced)
@@ -153,7 +211,6 @@ impl KafkaReceiver {
 
     /// Logs an error from which librdkafka recovers, and returns any other.
     fn tolerate(&self, error: &KafkaError) -> Result<(), ProviderError> {
-        let object = describe(&self.group, &self.topic);
         let is_final = match error::code(error) {
             // librdkafka would continue behind the records that it cannot read.
             Some(Code::BadMessage) => true,
@@ -161,20 +218,19 @@ impl KafkaReceiver {
             Some(Code::UnknownTopicOrPartition) => !self.subscription.destination.is_temporary(),
             _ => matches!(error, KafkaError::MessageConsumptionFatal(_)),
         };
-        if is_final || error::permanent(error, &object).is_some() {
-            return Err(error::convert(error, &object));
+        if is_final || error::is_permanent(error) {
+            return Err(self.failed(error));
         }
-        tracing::debug!(%error, object, "the Kafka consumer is recovering from an error");
+        tracing::debug!(%error, object = %self.operation(), "the Kafka consumer is recovering from an error");
         Ok(())
     }
 
     fn failed(&self, error: &KafkaError) -> ProviderError {
-        error::convert(error, &describe(&self.group, &self.topic))
+        error::convert(error, self.operation())
     }
 
     /// Starts a commit if the interval has passed, or if a partition needs one to continue.
-    fn commit_if_due(&mut self) {
-        let now = Instant::now();
+    fn commit_if_due(&mut self, now: Instant) {
         let is_urgent = self.partitions.iter().any(|partition| partition.ledger.needs_commit());
         if now < self.next_commit && (!is_urgent || self.has_commit_failed) {
             return;
@@ -190,8 +246,24 @@ impl KafkaReceiver {
         }
         let changed = |partition: &Partition| Some((partition.id, partition.ledger.checkpoint()?));
         let commit: Commit = self.partitions.iter().filter_map(changed).collect();
-        if !commit.is_empty() {
-            self.commit = Some(self.member.start_commit(commit));
+        if commit.is_empty() {
+            self.uncommitted_since = None;
+        } else if let Some(member) = &self.member {
+            self.uncommitted_since.get_or_insert_with(Instant::now);
+            self.commit = Some(member.start_commit(commit));
+        } else {
+            // Without a group, there is no next owner to tell.
+            self.on_commit(commit);
+            self.wake.notify_one();
+        }
+    }
+
+    fn on_commit(&mut self, commit: Commit) {
+        self.uncommitted_since = None;
+        for (id, checkpoint) in commit {
+            if let Some(partition) = self.partition(id) {
+                partition.on_commit(checkpoint);
+            }
         }
     }
 
@@ -203,11 +275,7 @@ impl KafkaReceiver {
         self.has_commit_failed = result.is_err();
         match result {
             Ok(commit) => {
-                for (id, checkpoint) in commit {
-                    if let Some(partition) = self.partition(id) {
-                        partition.on_commit(checkpoint);
-                    }
-                }
+                self.on_commit(commit);
                 Ok(())
             }
             Err(error) => self.tolerate(&error),
@@ -217,13 +285,15 @@ impl KafkaReceiver {
     /// Commits until Kafka has the current state of the partition `id`. Returns that state, or `None` if the partition
     /// has been lost. This method is cancel safe.
     async fn commit_now(&mut self, id: i32) -> Result<Option<Checkpoint>, ProviderError> {
-        while !self.member.is_evicted() {
+        while !self.is_evicted() {
             let Some(partition) = self.partition(id) else { break };
             if partition.ledger.checkpoint().is_none() {
                 return Ok(Some(partition.ledger.final_checkpoint()));
             }
             self.start_commit();
-            self.finish_commit().await?;
+            if self.commit.is_some() {
+                self.finish_commit().await?;
+            }
             if self.has_commit_failed {
                 sleep(COMMIT_INTERVAL).await;
             }
@@ -232,9 +302,14 @@ impl KafkaReceiver {
     }
 
     async fn assign(&mut self, ids: &[i32]) -> KafkaResult<()> {
-        let member = &*self.member;
-        let checkpoints = retry(|| member.committed(ids)).await?;
-        let ends = self.cluster.log_ends(&self.topic, ids).await;
+        let checkpoints = match self.member.as_deref() {
+            Some(member) => retry(|| member.committed(ids)).await?,
+            None => vec![None; ids.len()],
+        };
+        // The ends only limit the suspects of a crash.
+        let has_crashed = checkpoints.iter().flatten().any(|checkpoint| checkpoint.claim.is_some());
+        let ends =
+            if has_crashed { self.cluster.log_ends(&self.topic, ids).await } else { vec![None; ids.len()] };
         let mut starts = Vec::new();
         for ((&id, checkpoint), end) in ids.iter().zip(checkpoints).zip(ends) {
             let checkpoint = checkpoint.or_else(|| self.uncommitted_starts.get(&id).cloned());
@@ -242,18 +317,25 @@ impl KafkaReceiver {
             let ledger = Ledger::take_over(checkpoint.unwrap_or_default(), end);
             if ledger.is_isolating() {
                 tracing::warn!(
-                    topic = self.topic,
+                    topic = &*self.topic,
                     partition = id,
                     offset = ledger.watermark(),
                     "the partition's last consumers crashed; delivering their records one at a time"
                 );
             }
             starts.push((id, ledger.next_offset()));
-            self.partitions.push(Partition::new(id, ledger, self.member.split_queue(id)?));
+            let queue = self.reader.split_queue(id)?;
+            self.partitions.push(Partition::new(&self.subscription.destination, id, ledger, queue));
         }
-        self.has_joined = true;
-        self.next_lag_report = Instant::now();
-        self.member.complete_rebalance(&starts)
+        self.membership = Membership::Joined;
+        // A survey in flight could have an end from before the previous owner's last records.
+        (self.survey, self.next_survey) = (None, Instant::now());
+        self.reader.start(&starts)?;
+        self.complete_rebalance()
+    }
+
+    fn complete_rebalance(&self) -> KafkaResult<()> {
+        self.member.as_deref().map_or(Ok(()), Member::complete_rebalance)
     }
 
     /// Stops delivering from the partitions `ids`, and hands them over once the workers have finished with them.
@@ -266,15 +348,21 @@ impl KafkaReceiver {
             partition.is_revoked = true;
             is_busy |= partition.is_busy();
         }
-        if is_busy && Instant::now() < deadline && !self.member.is_evicted() {
+        if is_busy && Instant::now() < deadline && !self.is_evicted() {
             return Ok(());
         }
         self.handover_deadline = None;
+        let mut stopped = Vec::new();
         for partition in self.partitions.iter_mut().filter(|partition| partition.is_revoked) {
             partition.abandon(window);
+            stopped.push(partition.id);
         }
+        self.reader.stop(&stopped).map_err(|error| self.failed(&error))?;
         self.hand_over().await?;
-        self.member.complete_rebalance(&[]).map_err(|error| self.failed(&error))
+        if self.is_evicted() {
+            self.membership = Membership::Evicted;
+        }
+        self.complete_rebalance().map_err(|error| self.failed(&error))
     }
 
     /// Removes the revoked partitions, and commits them for the last time. If that fails, the next owner continues
@@ -287,7 +375,7 @@ impl KafkaReceiver {
             Ok(result) => result,
             Err(_) => {
                 tracing::warn!(
-                    group = self.group,
+                    object = %self.operation(),
                     "cannot commit the last offsets; some records will be redelivered"
                 );
                 // A late confirmation must not reach a later assignment of the same partition.
@@ -301,8 +389,9 @@ impl KafkaReceiver {
         if self.commit.is_some() {
             self.finish_commit().await?;
         }
-        while !commit.is_empty() && !self.member.is_evicted() {
-            match self.member.commit(commit.clone()).await {
+        let Some(member) = self.member.as_deref() else { return Ok(()) };
+        while !commit.is_empty() && !member.is_evicted() {
+            match member.commit(commit.clone()).await {
                 // The topic has been deleted, or the group has moved on.
                 Ok(())
                 | Err(KafkaError::ConsumerCommit(Code::UnknownTopicOrPartition | Code::UnknownMemberId)) => {
@@ -316,35 +405,12 @@ impl KafkaReceiver {
     }
 
     fn update_positions(&mut self) {
-        let positions = self.member.positions(&self.partition_ids()).unwrap_or_default();
+        let positions = self.reader.positions(&self.partition_ids()).unwrap_or_default();
         for (partition, position) in self.partitions.iter_mut().zip(positions) {
             if let Some(position) = position {
                 partition.on_position(position);
             }
         }
-    }
-
-    /// Sets the gauge to the number of unsettled records in the assigned partitions.
-    fn report_lag(&mut self) {
-        self.update_positions();
-        let (cluster, topic, ids) = (Arc::clone(&self.cluster), self.topic.clone(), self.partition_ids());
-        let settled =
-            |partition: &Partition| partition.ledger.next_offset() - partition.ledger.unsettled() as i64;
-        let settled: i64 = self.partitions.iter().map(settled).sum();
-        let gauge = self.subscription.lag.clone();
-        let first_ends =
-            Vec::from_iter(self.partitions.iter().map(|partition| Arc::clone(&partition.log_end)));
-        tokio::spawn(async move {
-            let ends = cluster.log_ends(&topic, &ids).await;
-            for (first_end, end) in first_ends.iter().zip(&ends) {
-                if let Some(end) = end {
-                    first_end.get_or_init(|| *end);
-                }
-            }
-            if let Some(total) = ends.into_iter().sum::<Option<i64>>() {
-                gauge.set((total - settled).max(0) as u64);
-            }
-        });
     }
 
     fn take_back(&mut self, messages: Vec<Incoming<Tag>>) {
@@ -360,6 +426,8 @@ impl KafkaReceiver {
 impl Receiver for KafkaReceiver {
     type Tag = Tag;
 
+    const CONFIRMS_HEALTH: bool = true;
+
     async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         consume_budget().await;
         if self.commit.as_ref().is_some_and(|commit| !commit.is_empty()) {
@@ -368,7 +436,7 @@ impl Receiver for KafkaReceiver {
         if self.fill(window)? {
             return Ok(());
         }
-        self.commit_if_due();
+        self.commit_if_due(Instant::now());
         let (wake, next_commit) = (Arc::clone(&self.wake), self.next_commit);
         tokio::select! {
             () = wake.notified() => {}
@@ -380,7 +448,10 @@ impl Receiver for KafkaReceiver {
 
     async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         let deadline = Instant::now() + JOIN_TIMEOUT;
-        while !self.has_joined && window.has_demand() && Instant::now() < deadline {
+        while matches!(self.membership, Membership::Joining(_))
+            && window.has_demand()
+            && Instant::now() < deadline
+        {
             self.receive(window).await?;
             self.adjust(window).await?;
         }
@@ -435,25 +506,28 @@ impl Receiver for KafkaReceiver {
     }
 
     async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        let now = Instant::now();
         if window.has_consumers() {
-            self.last_used = Instant::now();
+            self.last_used = now;
         }
-        if let Err(error) = self.member.poll() {
-            self.tolerate(&error)?;
+        for result in [self.reader.poll(), self.member.as_deref().map_or(Ok(()), Member::poll)] {
+            result.or_else(|error| self.tolerate(&error))?;
         }
-        match self.member.pending_rebalance() {
+        match self.member.as_deref().and_then(Member::pending_rebalance) {
             Some(Rebalance::Assign(ids)) => {
                 Box::pin(self.assign(&ids)).await.map_err(|error| self.failed(&error))?;
             }
             Some(Rebalance::Revoke(ids)) => Box::pin(self.revoke(&ids, window)).await?,
             None => {}
         }
-        self.commit_if_due();
-        if Instant::now() >= self.next_lag_report {
-            self.next_lag_report = Instant::now() + LAG_INTERVAL;
-            self.report_lag();
+        if now >= self.next_held_update {
+            self.next_held_update = now + COMMIT_INTERVAL;
+            for partition in self.partitions.iter_mut().filter(|partition| partition.ledger.has_suspects()) {
+                partition.update_held(window);
+            }
         }
-        Ok(())
+        self.commit_if_due(now);
+        self.check_health(window, now).await
     }
 
     fn blocks_others(&self) -> bool {
@@ -474,18 +548,48 @@ impl Receiver for KafkaReceiver {
             }
         }
         self.hand_over().await?;
+        let Some(mut member) = self.member.take() else { return Ok(()) };
         // If the member cannot leave, the group evicts it after the session timeout.
-        let has_left = timeout(REQUEST_TIMEOUT, self.member.close()).await.is_ok();
-        if has_left && self.subscription.destination.is_topic() && !self.subscription.kind.is_durable() {
-            // Kafka refuses while a shared subscription has other members, and expires an unused group by itself.
-            if let Err(error) = self.cluster.delete_group(&self.group).await {
-                tracing::debug!(%error, group = self.group, "the group of a non-durable subscription remains");
+        let has_left = timeout(REQUEST_TIMEOUT, member.close()).await.is_ok();
+        let Subscription { kind, cursor, .. } = &self.subscription;
+        if let Some(group) = &self.group
+            && has_left
+            && kind.is_shared()
+            && !kind.is_durable()
+            && cursor.group.is_none()
+        {
+            // Kafka refuses while the subscription has other members, and expires an unused group by itself.
+            if let Err(error) = self.cluster.delete_group(group).await {
+                tracing::debug!(%error, group, "the group of a non-durable subscription remains");
             }
         }
         Ok(())
     }
 }
 
-fn describe(group: &str, topic: &str) -> String {
-    format!("group `{group}` of topic `{topic}`")
+/// Returns the consumer group of `subscription`, unless it is private.
+fn group_of(subscription: &Subscription, settings: &Settings, client_id: Option<&str>) -> Option<String> {
+    let destination = &subscription.destination;
+    if let Some(group) = subscription.cursor.group.as_deref() {
+        Some(group.to_owned())
+    } else if destination.is_topic() {
+        names::subscription_group(&subscription.kind, client_id)
+    } else {
+        let configured = settings.queue_group.clone().filter(|_| !destination.is_temporary());
+        Some(configured.unwrap_or_else(|| names::queue_group(&names::topic(destination))))
+    }
+}
+
+/// Returns where `subscription` starts if its group is new.
+fn start_of(subscription: &Subscription, settings: &Settings) -> StartPosition {
+    let destination = &subscription.destination;
+    if let Some(start) = subscription.cursor.start {
+        start
+    } else if subscription.is_retroactive {
+        StartPosition::Earliest
+    } else if destination.is_topic() {
+        settings.start.filter(|_| subscription.kind.is_durable()).unwrap_or(StartPosition::Latest)
+    } else {
+        settings.start.filter(|_| !destination.is_temporary()).unwrap_or(StartPosition::Earliest)
+    }
 }

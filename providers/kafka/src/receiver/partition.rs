@@ -1,79 +1,125 @@
 //! Moves the records of one assigned partition into the window.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 use corriere_core::Destination;
 use corriere_provider_kit::{Incoming, Window};
 use rdkafka::consumer::base_consumer::PartitionQueue;
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaError, KafkaResult};
 
 use super::checkpoint::Checkpoint;
+use super::client::Events;
+use super::followers::Followers;
 use super::ledger::{Admission, Ledger};
-use super::member::Events;
 use super::turn::Turn;
-use crate::record::{self, Tag};
+use crate::record::{Decoder, Tag};
 
 pub(super) struct Partition {
     pub(super) id: i32,
     pub(super) ledger: Ledger,
     /// Whether the partition is being handed over, and delivers nothing more.
     pub(super) is_revoked: bool,
-    /// The first end of the partition that a lag report has read. Its leader may have been down at the takeover.
-    pub(super) log_end: Arc<OnceLock<i64>>,
+    pub(super) followers: Followers,
+    destination: Destination,
     queue: PartitionQueue<Events>,
+    decoder: Decoder,
     has_fetched: bool,
     /// The next record, if the ledger has not admitted it yet.
     waiting: Option<Incoming<Tag>>,
     /// The admitted records that the kit has given back, by offset.
     returned: BTreeMap<i64, Incoming<Tag>>,
     turn: Turn,
+    progress: Progress,
+}
+
+/// What the fetches have brought since the last survey.
+#[derive(Default)]
+struct Progress {
+    /// Whether there has been a record, or a notice of the partition's end.
+    has_news: bool,
+    /// Whether the latest news was such a notice.
+    is_at_end: bool,
+    /// Whether the receiver has wanted a record, and found none.
+    has_starved: bool,
+    /// An end that the fetches have reached, even if its last offsets have no records.
+    reached: i64,
+    /// Whether the last survey has found records that had not arrived.
+    was_behind: bool,
 }
 
 impl Partition {
-    pub(super) fn new(id: i32, ledger: Ledger, queue: PartitionQueue<Events>) -> Self {
+    pub(super) fn new(
+        destination: &Destination,
+        id: i32,
+        ledger: Ledger,
+        queue: PartitionQueue<Events>,
+    ) -> Self {
         Self {
             id,
             ledger,
             is_revoked: false,
-            log_end: Arc::default(),
+            followers: Followers::default(),
+            destination: destination.clone(),
             queue,
+            decoder: Decoder::new(destination),
             has_fetched: false,
             waiting: None,
             returned: BTreeMap::new(),
             turn: Turn::default(),
+            progress: Progress::default(),
         }
     }
 
-    /// Pushes or skips the next record. Returns `false` if there is none, or if it has to wait.
-    pub(super) fn feed(&mut self, destination: &Destination, window: &mut Window<Tag>) -> KafkaResult<bool> {
+    /// Pushes the followers whose key has become free. Returns `false` if there are none.
+    pub(super) fn release_followers(&mut self, window: &mut Window<Tag>) -> bool {
+        !self.is_revoked && self.followers.release(window)
+    }
+
+    /// Pushes, skips or sets aside the next record. Returns `false` if there is none, or if it has to wait.
+    pub(super) fn feed(&mut self, window: &mut Window<Tag>) -> KafkaResult<bool> {
         if self.is_revoked {
             return Ok(false);
         }
         if let Some((_, incoming)) = self.returned.pop_first() {
-            window.push(incoming);
+            self.pass_on(incoming, window);
             return Ok(true);
+        }
+        if self.followers.is_full() {
+            return Ok(false);
         }
         let mut incoming = match self.waiting.take() {
             Some(incoming) => incoming,
             None => match self.queue.poll(Duration::ZERO) {
-                Some(fetched) => record::decode(destination, &fetched?),
-                None => return Ok(false),
+                Some(Ok(record)) => {
+                    (self.progress.has_news, self.progress.is_at_end) = (true, false);
+                    self.decoder.decode(&record)
+                }
+                Some(Err(KafkaError::PartitionEOF(_))) => {
+                    (self.progress.has_news, self.progress.is_at_end) = (true, true);
+                    return Ok(true);
+                }
+                Some(Err(error)) => return Err(error),
+                None => {
+                    self.progress.has_starved = true;
+                    return Ok(false);
+                }
             },
         };
         self.has_fetched = true;
         let offset = incoming.tag.offset;
         if offset < self.ledger.next_offset() {
+            let destination = &self.destination;
             tracing::warn!(%destination, partition = self.id, offset, "the partition was truncated or recreated; rewinding");
             self.abandon(window);
-            self.ledger = Ledger::default();
+            (self.ledger, self.followers, self.progress.reached) = Default::default();
         }
         match self.ledger.offer(offset) {
             Admission::Deliver { failures, is_redelivered } => {
                 incoming.failures = failures;
                 incoming.is_redelivered = is_redelivered;
-                window.push(incoming);
+                self.pass_on(incoming, window);
             }
             Admission::Skip => {}
             Admission::Wait => self.waiting = Some(incoming),
@@ -87,6 +133,14 @@ impl Partition {
         Ok(self.waiting.is_none())
     }
 
+    fn pass_on(&mut self, incoming: Incoming<Tag>, window: &mut Window<Tag>) {
+        if self.followers.holds_key_of(&incoming) {
+            self.followers.add(incoming);
+        } else {
+            window.push(incoming);
+        }
+    }
+
     /// Passes the transaction markers below the consumer's `position`, which would otherwise count as lag.
     pub(super) fn on_position(&mut self, position: i64) {
         // Before the first record, the position may be left over from an earlier assignment.
@@ -95,29 +149,67 @@ impl Partition {
         }
     }
 
+    /// Returns `true` if a fetch has brought a record or reached the end since the last survey.
+    pub(super) fn has_news(&self) -> bool {
+        self.progress.has_news
+    }
+
+    /// Takes the end that a survey has found. Returns `true` if the records that the previous one found have not arrived,
+    /// although the receiver has asked for them.
+    pub(super) fn on_survey(&mut self, end: i64) -> bool {
+        // The leader may have been down at the takeover.
+        self.ledger.on_log_end(end);
+        let progress = &mut self.progress;
+        let (has_news, has_starved) = (take(&mut progress.has_news), take(&mut progress.has_starved));
+        if has_news && progress.is_at_end {
+            progress.reached = end;
+        }
+        let is_behind = end > self.ledger.next_offset().max(progress.reached);
+        replace(&mut progress.was_behind, is_behind) && is_behind && has_starved && !has_news
+    }
+
     pub(super) fn on_commit(&mut self, checkpoint: Checkpoint) {
         self.ledger.on_commit(checkpoint);
-        if let Some(&log_end) = self.log_end.get() {
-            self.ledger.on_log_end(log_end);
-        }
         if !self.ledger.has_attempt() {
             self.turn.end();
         }
     }
 
+    /// Tells the ledger which records are not running, because they or their keys have failed.
+    pub(super) fn update_held(&mut self, window: &Window<Tag>) {
+        let failed = window.failed_and_waiting().filter(|(tag, _)| tag.partition == self.id);
+        let failed = failed.map(|(tag, failures)| (tag.offset, failures));
+        self.ledger.set_held(&self.followers.offsets().map(|offset| (offset, 0)).chain(failed).collect());
+    }
+
     pub(super) fn take_back(&mut self, incoming: Incoming<Tag>) {
         self.ledger.record_attempts(incoming.tag.offset, incoming.failures, incoming.is_redelivered);
-        self.returned.insert(incoming.tag.offset, incoming);
+        if self.followers.holds_key_of(&incoming) {
+            self.followers.add(incoming);
+        } else {
+            self.returned.insert(incoming.tag.offset, incoming);
+        }
+    }
+
+    /// Takes back a record that waits for its key.
+    pub(super) fn set_aside(&mut self, incoming: Incoming<Tag>) {
+        self.ledger.record_attempts(incoming.tag.offset, incoming.failures, incoming.is_redelivered);
+        self.followers.add(incoming);
     }
 
     /// Returns `true` if the window has records of this partition.
     pub(super) fn is_busy(&self) -> bool {
-        self.ledger.unsettled() > self.returned.len()
+        self.ledger.unsettled() > self.returned.len() + self.followers.len()
+    }
+
+    /// Returns `true` if the next record waits for the ledger.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
     }
 
     /// Returns `true` if a record below `end` can be delivered without waiting for the application.
     pub(super) fn has_records_below(&self, end: i64) -> bool {
-        let is_blocked = self.is_revoked || (self.ledger.is_isolating() && self.is_busy());
+        let is_blocked = self.is_revoked || self.followers.is_full() || self.ledger.awaits_settlement();
         !is_blocked && (self.ledger.next_offset() < end || !self.returned.is_empty())
     }
 

@@ -109,7 +109,9 @@ impl<L: Link> Subscriptions<L> {
                 .context
                 .subscription_in_use(&new.kind, "a consumer with a different topic or selector"));
         } else if first.cursor.group != new.cursor.group {
-            return Err(self.context.subscription_in_use(&new.kind, "a consumer with a different `consumer_group`"));
+            return Err(self
+                .context
+                .subscription_in_use(&new.kind, "a consumer with a different `consumer_group`"));
         } else if new.is_exclusive && !first.is_exclusive {
             return Err(invalid_destination(
                 &new.destination,

@@ -288,7 +288,10 @@ impl<T> Backlog<T> {
 
     /// Removes the ready messages that arrived after all of their key's failed and `dispatched` messages. Any other one
     /// would be overtaken.
-    pub(super) fn take_followers<'a>(&mut self, dispatched: impl Iterator<Item = &'a Entry<T>>) -> Vec<Incoming<T>>
+    pub(super) fn take_followers<'a>(
+        &mut self,
+        dispatched: impl Iterator<Item = &'a Entry<T>>,
+    ) -> Vec<Incoming<T>>
     where
         T: 'a,
     {
@@ -302,7 +305,11 @@ impl<T> Backlog<T> {
         dispatched.for_each(&mut note);
         self.entries().filter(|entry| entry.has_failed()).for_each(note);
         let follows = |entry: &Entry<T>| {
-            entry.incoming.key.and_then(|key| latest.get(&key)).is_some_and(|arrival| *arrival < entry.arrival)
+            entry
+                .incoming
+                .key
+                .and_then(|key| latest.get(&key))
+                .is_some_and(|arrival| *arrival < entry.arrival)
         };
         let entries = self.ready.extract_if(.., |_, entry| follows(entry)).map(|(_, entry)| entry).collect();
         self.give_back(entries)

@@ -284,7 +284,8 @@ impl<T> Window<T> {
             }
             AckKind::Undeliverable { reason } => {
                 for entry in entries {
-                    self.backlog.reject(entry, consumer.policy.attribute(&Cause::failure(Arc::clone(reason))));
+                    self.backlog
+                        .reject(entry, consumer.policy.attribute(&Cause::failure(Arc::clone(reason))));
                 }
             }
             AckKind::Redelivered { delay, cause } => {

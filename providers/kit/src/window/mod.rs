@@ -115,7 +115,11 @@ impl<T> Window<T> {
         Self {
             broker,
             selector: subscribe.selector.clone(),
-            first_policy: subscribe.redelivery.clone().unwrap_or_default().apply_to(&RedeliveryPolicy::default()),
+            first_policy: subscribe
+                .redelivery
+                .clone()
+                .unwrap_or_default()
+                .apply_to(&RedeliveryPolicy::default()),
             skipped_sender: no_local.then(|| connection.clone()),
             consumers: BTreeMap::new(),
             is_held_up: false,
@@ -199,9 +203,10 @@ impl<T> Window<T> {
     /// Returns the messages that await a redelivery or their dead letter, and those that wait behind them, each with its
     /// [`failures`](Incoming::failures).
     pub fn failed_and_waiting(&self) -> impl Iterator<Item = (&T, u32)> {
-        let entries = self.backlog.entries().filter(|entry| {
-            entry.has_failed() || entry.incoming.key.is_some_and(|key| self.has_failed(key))
-        });
+        let entries = self
+            .backlog
+            .entries()
+            .filter(|entry| entry.has_failed() || entry.incoming.key.is_some_and(|key| self.has_failed(key)));
         entries.map(|entry| (&entry.incoming.tag, entry.attempts.failures() - entry.incoming.requeues))
     }
 

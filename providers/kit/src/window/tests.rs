@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use corriere_core::provider::{Cursor, Ack, AckKind, CauseKind, Command, Credit, SubscriptionKind};
+use corriere_core::provider::{Ack, AckKind, CauseKind, Command, Credit, Cursor, SubscriptionKind};
 use corriere_core::{Destination, SessionId};
 use tokio::time::Instant;
 

@@ -6,9 +6,9 @@ use corriere_broker::OperationCounts as Managed;
 use corriere_broker::machine::{
     AdminAction, AdminRequest, ConnectionKey, Input, MessageOperation, RequestId,
 };
-use corriere_core::provider::{Cursor, 
-    Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Dispatch, SendMessage, Subscribe,
-    SubscriptionKind,
+use corriere_core::provider::{
+    Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Cursor, Dispatch, SendMessage,
+    Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, ProducerId, RedeliveryPolicy, SessionId,

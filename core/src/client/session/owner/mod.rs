@@ -20,7 +20,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SubscriptionId, TransactionId};
 use crate::message::Message;
-use crate::provider::{ConsumerProblem, AckKind, Cause, Command, ProviderError, Receipt};
+use crate::provider::{AckKind, Cause, Command, ConsumerProblem, ProviderError, Receipt};
 
 /// The owner of a session's unsettled messages.
 pub trait SessionOwner: Send + Sync {

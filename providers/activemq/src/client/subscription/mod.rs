@@ -357,7 +357,8 @@ impl Subscription {
 
     /// Returns the ranges for the broker to dead-letter. The other messages wait for [`Self::take_rejected`].
     fn give_up(&mut self, arrivals: Vec<u64>) -> Vec<AckRange> {
-        let is_own = |arrival: &u64| self.unacked.get(*arrival).is_some_and(|it| self.sends_letter_of(&it.message));
+        let is_own =
+            |arrival: &u64| self.unacked.get(*arrival).is_some_and(|it| self.sends_letter_of(&it.message));
         let (own, others): (Vec<_>, Vec<_>) = arrivals.into_iter().partition(is_own);
         self.in_progress += own.len();
         self.rejected.extend(own);
@@ -384,7 +385,11 @@ impl Subscription {
         let Redelivery::Client(policy) = &self.redelivery else { return None };
         let describe = |arrival| {
             let entry = self.unacked.get(arrival)?;
-            Some(Rejected { arrival, message: Arc::clone(&entry.message), failures: entry.attempts.failures() })
+            Some(Rejected {
+                arrival,
+                message: Arc::clone(&entry.message),
+                failures: entry.attempts.failures(),
+            })
         };
         let rejected: Vec<_> = self.rejected.drain(..).filter_map(describe).collect();
         (!rejected.is_empty()).then(|| (policy.attribute(cause), rejected))

@@ -6,10 +6,12 @@
 //!
 //! | Crashes before the suspects are settled | The next owner |
 //! | --- | --- |
-//! | 1 | Claims only a few records at a time |
-//! | 2 | Delivers the suspects one at a time, and commits each attempt first |
+//! | 1 | Claims 200 records at a time |
+//! | 2 | Claims so few that at most 16 are running |
+//! | 3 | Delivers the suspects one at a time, and commits each attempt first |
 //!
-//! Only a committed attempt counts as a failure, so a crash costs the other records nothing.
+//! Only a committed attempt counts as a failure, so a crash costs the other records nothing. Each step
+//! leaves fewer suspects for the next, slower one, so a process that is killed for other reasons loses little time.
 
 #[cfg(test)]
 mod tests;
@@ -21,7 +23,8 @@ use super::checkpoint::Checkpoint;
 
 const CLAIM_RECORDS: i64 = if cfg!(test) { 16 } else { 10_000 };
 const CLAIM_RECORDS_AFTER_CRASH: i64 = if cfg!(test) { 4 } else { 200 };
-const CRASHES_UNTIL_ISOLATION: u32 = 2;
+const RUNNING_RECORDS_AFTER_TWO_CRASHES: i64 = if cfg!(test) { 2 } else { 16 };
+const CRASHES_UNTIL_ISOLATION: u32 = 3;
 
 /// What to do with the next record.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,6 +52,8 @@ pub(super) struct Ledger {
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
     failures: BTreeMap<i64, u32>,
+    /// The number of unsettled records that are not running, as far as [`Self::set_held`] knows.
+    held: usize,
     attempt: Option<i64>,
     crashes: u32,
     suspect_end: i64,
@@ -147,8 +152,20 @@ impl Ledger {
     pub(super) fn settle(&mut self, offset: i64) {
         if self.unsettled.remove(&offset) {
             self.failures.remove(&offset);
-            // While a record is isolated, no other is unsettled.
-            self.attempt = None;
+            self.attempt.take_if(|attempt| *attempt == offset);
+        }
+    }
+
+    /// Takes the records that wait for a retry of their own or of their key, with their failures. They have not crashed
+    /// this process, and must not keep the rest of the partition slow for as long as they wait.
+    pub(super) fn set_held(&mut self, held: &BTreeMap<i64, u32>) {
+        self.held = held.len();
+        // A record that fails once in each process and then crashes it must still run out of attempts.
+        self.failures.extend(held.iter().filter(|(_, failures)| **failures > 0));
+        self.attempt.take_if(|attempt| held.contains_key(attempt));
+        let first_running = self.unsettled.iter().find(|offset| !held.contains_key(offset));
+        if first_running.copied().unwrap_or(self.next) >= self.suspect_end {
+            self.crashes = 0;
         }
     }
 
@@ -171,13 +188,20 @@ impl Ledger {
         if self.is_isolating() {
             return self.attempt != self.committed.attempt;
         }
-        self.committed.claim.is_none_or(|claim| claim - self.next < self.claim_records() / 2)
+        self.committed
+            .claim
+            .is_none_or(|claim| claim - self.next < self.claim_records() / 2 && self.claim() > claim)
+    }
+
+    /// Returns `true` if no commit lets another record through before a running one is settled.
+    pub(super) fn awaits_settlement(&self) -> bool {
+        self.unexplained_crashes() >= 2 && self.running() >= self.claim_records().max(1)
     }
 
     /// Returns what to commit, or `None` if nothing has changed.
     pub(super) fn checkpoint(&self) -> Option<Checkpoint> {
-        let claim = Some(self.next + self.claim_records());
-        let checkpoint = Checkpoint { claim, attempt: self.attempt, ..self.final_checkpoint() };
+        let checkpoint =
+            Checkpoint { claim: Some(self.claim()), attempt: self.attempt, ..self.final_checkpoint() };
         (checkpoint != self.committed).then_some(checkpoint)
     }
 
@@ -212,15 +236,30 @@ impl Ledger {
         self.unexplained_crashes() >= CRASHES_UNTIL_ISOLATION
     }
 
+    pub(super) fn has_suspects(&self) -> bool {
+        self.unexplained_crashes() > 0
+    }
+
     fn unexplained_crashes(&self) -> u32 {
-        if self.watermark() < self.suspect_end { self.crashes } else { 0 }
+        if self.crashes > 0 && self.watermark() < self.suspect_end { self.crashes } else { 0 }
     }
 
     fn claim_records(&self) -> i64 {
         match self.unexplained_crashes() {
             0 => CLAIM_RECORDS,
-            CRASHES_UNTIL_ISOLATION.. => 0,
-            _ => CLAIM_RECORDS_AFTER_CRASH,
+            1 => CLAIM_RECORDS_AFTER_CRASH,
+            2 => RUNNING_RECORDS_AFTER_TWO_CRASHES,
+            _ => 0,
         }
+    }
+
+    fn claim(&self) -> i64 {
+        let running = if self.unexplained_crashes() == 2 { self.running() } else { 0 };
+        // Records may already have been delivered under the previous claim.
+        (self.next + (self.claim_records() - running).max(0)).max(self.committed.claim.unwrap_or(0))
+    }
+
+    fn running(&self) -> i64 {
+        self.unsettled.len().saturating_sub(self.held) as i64
     }
 }

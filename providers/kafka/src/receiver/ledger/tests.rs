@@ -121,12 +121,28 @@ impl World {
 #[test]
 fn log_end_that_is_learnt_after_the_takeover_clears_the_later_records() {
     let mut ledger =
-        Ledger::take_over(Checkpoint { claim: Some(16), crashes: 1, ..Checkpoint::default() }, None);
+        Ledger::take_over(Checkpoint { claim: Some(16), crashes: 2, ..Checkpoint::default() }, None);
     ledger.on_log_end(2);
     assert!(ledger.is_isolating());
     ledger.advance(2);
     ledger.on_commit(ledger.checkpoint().unwrap());
     assert_eq!(ledger.offer(2), Admission::Deliver { failures: 0, is_redelivered: false });
+}
+
+#[test]
+fn suspect_that_awaits_a_retry_does_not_keep_the_others_isolated() {
+    let previous = Checkpoint { claim: Some(2), crashes: 2, ..Checkpoint::default() };
+    let mut world = World { log: (0..10).collect(), stored: previous, ..World::default() };
+    world.take_over();
+    world.fetch();
+    assert_eq!(world.running, [(0, 0)]);
+    let held = BTreeMap::from([(0, 1)]);
+    world.ledger.set_held(&held);
+    world.fetch();
+    world.settle(1);
+    world.ledger.set_held(&held);
+    assert!(!world.ledger.has_suspects());
+    assert_eq!(world.ledger.final_checkpoint().failures, [(0, 1)]);
 }
 
 proptest! {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_activemq::extensions::ConsumerExtensions;
 use corriere_activemq::structures::{self as wire, JavaException};
-use corriere_core::provider::{Cursor, 
-    AcceptorCommand, Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind,
+use corriere_core::provider::{
+    AcceptorCommand, Cause, Command, Credit, Cursor, ProviderError, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
 use tokio::time::Instant;

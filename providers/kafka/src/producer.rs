@@ -1,0 +1,114 @@
+//! A client that sends records, or only asks for metadata.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::client::{Client, OAuthToken};
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::producer::{BaseRecord, DeliveryResult, Producer as _, ProducerContext, ThreadedProducer};
+use rdkafka::{ClientConfig, ClientContext, Message as _};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::blocking::{self, Detached};
+use crate::error;
+use crate::oauth::{self, Tokens};
+use crate::record::Record;
+
+const FULL_BUFFER_DELAY: Duration = Duration::from_millis(10);
+
+/// The errors of a client, each with its description.
+pub(crate) type Errors = mpsc::UnboundedReceiver<(KafkaError, String)>;
+
+pub(crate) struct Producer(Detached<ThreadedProducer<Events>>);
+
+impl Producer {
+    /// Creates a client. It logs its warnings only after the channel for its errors has been dropped.
+    pub(crate) async fn create(
+        properties: ClientConfig,
+        tokens: Option<Arc<Tokens>>,
+    ) -> KafkaResult<(Arc<Self>, Errors)> {
+        let (sender, errors) = mpsc::unbounded_channel();
+        let events = Events { errors: sender, tokens };
+        let client = blocking::run(move || properties.create_with_context(events).map(Detached::new)).await?;
+        Ok((Arc::new(Self(client)), errors))
+    }
+
+    pub(crate) fn client(&self) -> &Client<Events> {
+        self.0.client()
+    }
+
+    /// Returns `true` if the client has stopped for good because its user may not write to any topic. Kafka tells an
+    /// idempotent producer so when it starts.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.client().fatal_error().is_some_and(|(code, _)| error::is_denial(code))
+    }
+
+    /// Puts `record` into the buffer, and returns the channel for its delivery report.
+    pub(crate) async fn enqueue(
+        &self,
+        record: &mut Record,
+        deadline: Instant,
+    ) -> KafkaResult<oneshot::Receiver<KafkaResult<()>>> {
+        let (sender, report) = oneshot::channel();
+        let mut native =
+            BaseRecord::<[u8], [u8], _>::with_opaque_to(&record.envelope.topic, Box::new(sender));
+        native.key = record.key.as_deref();
+        native.payload = record.payload.as_deref();
+        native.headers = record.headers.take();
+        loop {
+            match self.0.send(native) {
+                Ok(()) => return Ok(report),
+                Err((KafkaError::MessageProduction(Code::QueueFull), returned))
+                    if Instant::now() < deadline =>
+                {
+                    native = returned;
+                }
+                Err((error, _)) => return Err(error),
+            }
+            sleep(FULL_BUFFER_DELAY).await;
+        }
+    }
+}
+
+/// The client's callbacks.
+pub(crate) struct Events {
+    errors: mpsc::UnboundedSender<(KafkaError, String)>,
+    tokens: Option<Arc<Tokens>>,
+}
+
+impl ClientContext for Events {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, _config: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
+        oauth::hand_over(self.tokens.as_deref())
+    }
+
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        // The application itself reports why an attempt to connect has failed.
+        let level = if self.errors.is_closed() { level } else { RDKafkaLogLevel::Debug };
+        error::log(level, facility, text);
+    }
+
+    fn error(&self, error: KafkaError, reason: &str) {
+        let _ = self.errors.send((error, reason.to_owned()));
+    }
+}
+
+impl ProducerContext for Events {
+    type DeliveryOpaque = Box<oneshot::Sender<KafkaResult<()>>>;
+
+    fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
+        let _ = sender.send(match result {
+            // librdkafka reports a record without an offset if it only infers the success from a later batch. That is
+            // wrong for a producer's first batch, because Kafka lets it start at any sequence number (KAFKA-15591).
+            Ok(record) if record.offset() < 0 => {
+                Err(KafkaError::MessageProduction(Code::OutOfOrderSequenceNumber))
+            }
+            Ok(_) => Ok(()),
+            Err((error, _)) => Err(error.clone()),
+        });
+    }
+}

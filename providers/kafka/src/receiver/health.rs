@@ -1,0 +1,117 @@
+//! Proves every few seconds that the receiver can work, or tells the kit why it cannot.
+
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use corriere_provider_kit::Window;
+use rdkafka::error::KafkaError;
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::Instant;
+
+use super::partition::Partition;
+use super::reader::Survey;
+use super::{COMMIT_TIMEOUT, KafkaReceiver, Membership};
+use crate::record::Tag;
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+
+impl KafkaReceiver {
+    /// Starts a survey if one is due, or acts on the result of the last.
+    pub(super) async fn check_health(
+        &mut self,
+        window: &Window<Tag>,
+        now: Instant,
+    ) -> Result<(), ProviderError> {
+        let result = match self.survey.as_mut().map(oneshot::Receiver::try_recv) {
+            None if now >= self.next_survey => {
+                self.survey = Some(self.reader.start_survey(self.partition_ids()));
+                return Ok(());
+            }
+            None | Some(Err(TryRecvError::Empty)) => return Ok(()),
+            Some(result) => result.unwrap_or(Err(KafkaError::Canceled)),
+        };
+        (self.survey, self.next_survey) = (None, now + SURVEY_INTERVAL);
+        let survey = match result {
+            Ok(survey) => survey,
+            Err(error) => {
+                self.subscription.health.doubt(format!("Kafka does not answer its consumer: {error}"));
+                return Ok(());
+            }
+        };
+        self.update_positions();
+        self.report_lag(&survey);
+        self.judge(&survey, window);
+        if self.member.is_none() && survey.partition_count as usize > self.partitions.len() {
+            // No group hands out the partitions that have been added to the topic.
+            let added = Vec::from_iter(self.partitions.len() as i32..survey.partition_count);
+            Box::pin(self.assign(&added)).await.map_err(|error| self.failed(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Sets the gauge to the number of unsettled records in the assigned partitions.
+    fn report_lag(&self, survey: &Survey) {
+        let lag = |partition: &Partition| {
+            let (_, end) = survey.ends.iter().find(|(id, _)| *id == partition.id)?;
+            Some((end - partition.ledger.next_offset()).max(0) as u64 + partition.ledger.unsettled() as u64)
+        };
+        if let Some(total) = self.partitions.iter().map(lag).sum::<Option<u64>>() {
+            self.subscription.lag.set(total);
+        }
+    }
+
+    fn judge(&mut self, survey: &Survey, window: &Window<Tag>) {
+        // Kafka checks the permission to read only when it is asked for records.
+        self.has_fetched |= self.partitions.iter().any(Partition::has_news);
+        let mut stalled = None;
+        for &(id, end) in &survey.ends {
+            if self.partition(id).is_some_and(|partition| partition.on_survey(end)) {
+                stalled = Some(id);
+            }
+        }
+        let (health, patience) = (&self.subscription.health, self.cluster.settings.rebalance_timeout());
+        let object = self.operation();
+        let uncommitted_for = self.uncommitted_since.map(|since| since.elapsed()).unwrap_or_default();
+        let commit_problem = (uncommitted_for > COMMIT_TIMEOUT)
+            .then(|| format!("Kafka does not store the offsets of the {object}"));
+        let leader_problem = survey
+            .leaderless
+            .first()
+            .map(|id| format!("partition {id} of topic `{}` has no leader", self.topic));
+
+        // A doubt makes the kit open a new connection before long, which cannot end a wait.
+        if let Membership::Joining(since) = self.membership {
+            let reason = format!("the {object} has not assigned its partitions yet");
+            if since.elapsed() < patience { health.wait(reason) } else { health.doubt(reason) }
+        } else if self.membership == Membership::Evicted {
+            health.doubt(format!("the {object} has evicted this member"));
+        } else if let Some(id) = stalled {
+            health.doubt(format!("partition {id} has records that do not arrive"));
+        } else if let Some(reason) = commit_problem.as_ref().filter(|_| uncommitted_for > patience) {
+            health.doubt(reason);
+        } else if let Some(reason) =
+            commit_problem.as_ref().filter(|_| self.partitions.iter().any(Partition::is_waiting))
+        {
+            health.wait(reason);
+        } else if let Some(reason) = leader_problem.as_ref().filter(|_| survey.ends.is_empty()) {
+            health.wait(reason);
+        } else if !self.has_fetched && !self.partitions.is_empty() && window.has_demand() {
+            health.doubt("Kafka has not answered a fetch yet");
+        } else {
+            health.confirm();
+        }
+        health.set_stuck(commit_problem.or(leader_problem).or_else(|| self.describe_paused_partition()));
+    }
+
+    fn describe_paused_partition(&self) -> Option<String> {
+        let partition = self.partitions.iter().find(|partition| partition.followers.is_stuck())?;
+        Some(format!(
+            "partition {} of topic `{}` has paused, because {} records wait behind a key that fails; repair what fails, or \
+             lower `redelivery.maximum_redeliveries` or its delays",
+            partition.id,
+            self.topic,
+            partition.followers.len()
+        ))
+    }
+}

@@ -1,0 +1,99 @@
+//! Fetches the partitions that the receiver owns.
+//!
+//! The reader is a client of its own, outside the group. librdkafka pauses all partitions of a member until it has answered
+//! a rebalance, and the answer has to wait for the handlers of the partitions that move.
+
+use std::sync::Arc;
+
+use rdkafka::consumer::Consumer;
+use rdkafka::consumer::base_consumer::PartitionQueue;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, Offset};
+use tokio::sync::{Notify, oneshot};
+
+use super::client::{Client, Events};
+use crate::blocking::{self, Detached};
+use crate::cluster::REQUEST_TIMEOUT;
+use crate::error;
+use crate::oauth::Tokens;
+
+/// What the nodes have told the reader about its topic.
+pub(super) struct Survey {
+    pub(super) partition_count: i32,
+    /// The requested partitions that have no leader.
+    pub(super) leaderless: Vec<i32>,
+    /// The offset after the last readable record of each other one.
+    pub(super) ends: Vec<(i32, i64)>,
+}
+
+pub(super) struct Reader(Client);
+
+impl Reader {
+    pub(super) async fn create(
+        mut properties: ClientConfig,
+        tokens: Option<Arc<Tokens>>,
+        topic: Arc<str>,
+        wake: Arc<Notify>,
+    ) -> KafkaResult<Detached<Self>> {
+        // The end of a partition proves that the reader fetches, even if there are no records.
+        properties.set("enable.partition.eof", "true").remove("group.instance.id");
+        blocking::run(move || Ok(Detached::new(Self(Client::new(&properties, tokens, topic, wake)?)))).await
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.0
+    }
+
+    /// Serves the next event.
+    pub(super) fn poll(&self) -> KafkaResult<()> {
+        match self.0.poll() {
+            // librdkafka insists on a group's name and looks for its coordinator, although the reader never joins.
+            Err(error) if error::code(&error) == Some(Code::GroupAuthorizationFailed) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Gives a partition its own queue, before it is started. librdkafka stops fetching while that queue is full.
+    /// Pausing the partition instead would discard what has been fetched.
+    pub(super) fn split_queue(&self, partition: i32) -> KafkaResult<PartitionQueue<Events>> {
+        let queue = self.0.consumer.split_partition_queue(&self.0.topic, partition);
+        let mut queue = queue.ok_or(KafkaError::Rebalance(Code::UnknownPartition))?;
+        let wake = Arc::clone(&self.0.consumer.context().wake);
+        queue.set_nonempty_callback(move || wake.notify_one());
+        Ok(queue)
+    }
+
+    /// Starts to fetch each partition from its offset.
+    pub(super) fn start(&self, starts: &[(i32, i64)]) -> KafkaResult<()> {
+        let start = |&(partition, offset)| (String::from(&*self.0.topic), partition, Offset::Offset(offset));
+        self.0.consumer.incremental_assign(&starts.iter().map(start).collect())
+    }
+
+    pub(super) fn stop(&self, partitions: &[i32]) -> KafkaResult<()> {
+        self.0.consumer.incremental_unassign(&self.0.list(partitions, Offset::Invalid))
+    }
+
+    /// Returns the offset after the last record or transaction marker that was polled from each partition.
+    pub(super) fn positions(&self, partitions: &[i32]) -> KafkaResult<Vec<Option<i64>>> {
+        self.0.read(&self.0.consumer.position()?, partitions, |offset, _| offset)
+    }
+
+    /// Asks the leaders of `partitions` for their ends, over the connections that the fetches use.
+    pub(super) fn start_survey(&self, partitions: Vec<i32>) -> oneshot::Receiver<KafkaResult<Survey>> {
+        let client = self.0.clone();
+        blocking::start(move || {
+            let metadata = client.consumer.fetch_metadata(Some(&client.topic), REQUEST_TIMEOUT)?;
+            let topic =
+                metadata.topics().first().ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))?;
+            if let Some(code) = topic.error() {
+                return Err(KafkaError::MetadataFetch(code.into()));
+            }
+            let has_leader =
+                |id: &i32| topic.partitions().iter().any(|it| it.id() == *id && it.leader() >= 0);
+            let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
+            let ends = client.offsets_at(&led, Offset::End)?;
+            let ends = led.into_iter().zip(ends).filter_map(|(id, end)| Some((id, end?))).collect();
+            Ok(Survey { partition_count: topic.partitions().len() as i32, leaderless, ends })
+        })
+    }
+}
