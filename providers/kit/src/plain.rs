@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::{
     Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value, identity,
@@ -129,6 +130,16 @@ pub fn amend<'a>(
         if let Some((type_name, text)) = after.get(name) {
             types.extend(type_name.map(|type_name| format!("{name}={type_name}")));
             amendment.added.push((name.to_owned().into(), text.clone()));
+        }
+    }
+    let own_id = before.get(MESSAGE_ID).map(|(_, id)| id.as_bytes());
+    if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID) {
+        // The raw ids are copies from elsewhere. Those that identified the original follow them, and so take precedence.
+        for name in [DESTINATION, MESSAGE_ID, PRESERVED_ID] {
+            amendment.added.extend(after.get(name).map(|(_, text)| (name.into(), text.clone())));
+        }
+        if find(MESSAGE_KEY).is_some() && !after.contains_key(MESSAGE_KEY) {
+            amendment.added.push((MESSAGE_KEY.into(), String::new()));
         }
     }
     let types = types.join(",");

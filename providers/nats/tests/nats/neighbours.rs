@@ -115,7 +115,8 @@ async fn no_stream_is_created_on_the_subject_of_a_core_service() {
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to() {
     let nats = Nats::start(1, "");
-    let (jetstream, session) = (native(&nats).await, connect(&nats.url()).await.unwrap());
+    let url = format!("{}?jms.redeliveryPolicy.maximumRedeliveries=0", nats.url());
+    let (jetstream, session) = (native(&nats).await, connect(&url).await.unwrap());
     let stream = jetstream.create_stream(shop()).await.unwrap();
     let mut message = Message::from_text("order");
     message.set_property("corriereMessageKey", "row 1").unwrap();
@@ -140,6 +141,15 @@ async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to()
     }
     assert_eq!(identities[0], identities[1]);
     assert_eq!(identities.iter().collect::<HashSet<_>>().len(), 4);
+
+    // A saga recognises the retry of a dead letter as the message that has failed.
+    session.recover().await.unwrap();
+    let letters = consume(&session, "DLQ.shop.*").await.unwrap();
+    for expected in identities {
+        let letter = next(&letters).await;
+        let source = letter.original_destination().unwrap().to_string();
+        assert_eq!(identity::at(&letter, &source).unwrap(), expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
