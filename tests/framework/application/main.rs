@@ -9,6 +9,7 @@ mod bean_names;
 mod bean_order;
 mod beans;
 mod broker_availability;
+mod broker_names;
 mod converter_beans;
 mod data_directory;
 mod deletion;

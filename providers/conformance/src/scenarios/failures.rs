@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use corriere_core::AcknowledgeMode::{Individual, Transacted};
-use corriere_core::Release;
 use corriere_core::provider::Cause;
+use corriere_core::{ConsumerOptions, RedeliveryOverrides, Release};
 
 use crate::fixture::{Fixture, Outcome, check, check_eq, expect, next, redeliver, send, send_with, text};
 
@@ -50,6 +50,31 @@ pub(super) async fn dead_letter_has_the_properties_and_the_cause(fixture: &Fixtu
     check_eq(letter.property::<String>("region")?.as_deref(), Some("eu"))?;
     let cause = letter.property::<String>("dlqDeliveryFailureCause")?.unwrap_or_default();
     check(cause.contains("unknown product"), "the dead letter lacks the cause")
+}
+
+pub(super) async fn consumer_can_name_its_dead_letter_queue(fixture: &Fixture) -> Outcome {
+    let (queue, failed, session) =
+        (fixture.queue("q")?, fixture.queue("failed")?, fixture.session(Individual).await?);
+    let redelivery = RedeliveryOverrides::default().with_maximum_redeliveries(Some(0));
+    let options =
+        ConsumerOptions::default().with_redelivery(redelivery.with_dead_letter_queue(failed.clone()));
+    let consumer = session.create_consumer_with(&queue, &options).await?;
+    let letters = session.create_consumer(&failed).await?;
+    let rejection = Release::DeadLetter { cause: Cause::failure("unknown product") };
+    for (body, release) in [("rejected", rejection), ("exhausted", redeliver(None))] {
+        send(&session, &queue, &[body]).await?;
+        let delivery = next(&consumer).await?;
+        delivery.release(release).await?;
+        let letter = next(&letters).await?;
+        check_eq(text(&letter), body)?;
+        check_eq(letter.original_destination().as_ref(), Some(&queue))?;
+        check_eq(
+            letter.headers().jms_message_id().as_deref(),
+            delivery.headers().jms_message_id().as_deref(),
+        )?;
+    }
+    session.connection().close().await?;
+    fixture.expect_remaining(&queue, &[]).await
 }
 
 pub(super) async fn only_the_committed_attempt_takes_effect(fixture: &Fixture) -> Outcome {

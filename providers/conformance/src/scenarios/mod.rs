@@ -46,6 +46,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     scenario!(failures::non_blocking_redelivery_lets_later_messages_pass),
     scenario!(failures::last_failure_moves_the_message_to_the_dead_letter_queue),
     scenario!(failures::dead_letter_has_the_properties_and_the_cause),
+    scenario!(failures::consumer_can_name_its_dead_letter_queue),
     scenario!(failures::only_the_committed_attempt_takes_effect),
     scenario!(failures::close_rolls_back_a_transaction_larger_than_the_prefetch),
     scenario!(topics::each_subscriber_receives_what_is_sent_after_it_subscribed, Some(Feature::Topics)),

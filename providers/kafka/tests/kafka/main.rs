@@ -2,11 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
+mod acls;
 mod connections;
 mod identity_provider;
+mod native;
 mod neighbours;
 mod oauth;
 mod partitions;
+mod permissions;
 mod sends;
 mod streams;
 mod support;

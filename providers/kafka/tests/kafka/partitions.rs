@@ -2,16 +2,19 @@
 
 use std::collections::HashSet;
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use corriere::prelude::*;
 use parking_lot::Mutex;
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rdkafka::{Offset, TopicPartitionList};
+use tokio::sync::Semaphore;
 
 use crate::support::{
-    TIMEOUT, connect, native_client, next_text, or_timeout, queue, send, start, url, wait_until,
+    TIMEOUT, connect, create_topics, native_client, next_text, or_timeout, problem, queue, send, start, url,
+    wait_until,
 };
 
 const KEYS: u32 = 10;
@@ -24,6 +27,17 @@ async fn send_keyed(app: &Application, name: &str, number: u32) {
         .convert_and_send(&number)
         .await
         .unwrap();
+}
+
+/// Writes each number as a record with its key, to one partition.
+fn fill(topic: &str, partition: i32, records: impl Iterator<Item = (String, u32)>) {
+    let producer: BaseProducer = native_client(topic).set("enable.idempotence", "true").create().unwrap();
+    for (key, number) in records {
+        producer
+            .send(BaseRecord::to(topic).partition(partition).key(&key).payload(&number.to_string()))
+            .unwrap();
+    }
+    producer.flush(TIMEOUT).unwrap();
 }
 
 /// Asserts that `handled` has each number below `count` once, and those of each key in order.
@@ -136,6 +150,114 @@ async fn partitions_move_between_applications_without_loss_repetition_or_reorder
     wait_until("all records are handled", || HANDLED.lock().len() >= count as usize).await;
     or_timeout(second.stop()).await;
     assert_key_order(HANDLED.lock().iter().map(|(_, number)| *number).collect(), count);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn long_backlog_behind_a_failing_or_slow_key_lets_other_keys_pass_and_keeps_its_order() {
+    const BACKLOG: u32 = 2_500;
+    static HANDLED: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    static IS_REPAIRED: AtomicBool = AtomicBool::new(false);
+    for (topic, concurrency, is_slow) in
+        [("failing.one", "1", false), ("failing.many", "4-4", false), ("slow", "4-4", true)]
+    {
+        HANDLED.lock().clear();
+        IS_REPAIRED.store(false, Ordering::Relaxed);
+        create_topics(&[topic], 2).await;
+        fill(topic, 0, (0..BACKLOG).map(|number| ("hot".to_owned(), number)));
+        let handler = async move |number: u32| -> anyhow::Result<()> {
+            let is_broken = || number == 0 && !IS_REPAIRED.load(Ordering::Relaxed);
+            wait_until("the slow job may end", || !is_slow || !is_broken()).await;
+            anyhow::ensure!(!is_broken(), "not yet");
+            HANDLED.lock().push(number);
+            Ok(())
+        };
+        let listener = ListenerDef::new("hot", handler).queue(topic).set("concurrency", concurrency);
+        let app = start(&url("&jms.redeliveryPolicy.maximumRedeliveries=-1"), listener).await;
+        // The failing key's own partition continues too, because that wait can last for hours.
+        let partitions: &[i32] = if is_slow { &[1] } else { &[0, 1] };
+        for (round, &partition) in (1..).zip(partitions) {
+            fill(topic, partition, (0..100).map(|index| (format!("{partition}.{index}"), BACKLOG + index)));
+            wait_until("the other keys are handled", || HANDLED.lock().len() == 100 * round).await;
+        }
+        IS_REPAIRED.store(true, Ordering::Relaxed);
+        let total = BACKLOG as usize + 100 * partitions.len();
+        wait_until("the backlog is handled", || HANDLED.lock().len() >= total).await;
+        or_timeout(app.stop()).await;
+        assert!(HANDLED.lock().iter().copied().filter(|number| *number < BACKLOG).eq(0..BACKLOG), "{topic}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn partition_that_stays_continues_while_one_that_moves_waits_for_a_long_job() {
+    const LONG_JOB: u32 = 0;
+    static STARTED: AtomicU32 = AtomicU32::new(0);
+    static JOBS_MAY_END: Semaphore = Semaphore::const_new(0);
+    static HANDLED_BY: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+    let listener = |name: &'static str| {
+        let handler = async move |number: u32| {
+            if number == LONG_JOB {
+                STARTED.fetch_add(1, Ordering::Relaxed);
+                drop(JOBS_MAY_END.acquire().await);
+            } else {
+                HANDLED_BY.lock().push(name);
+            }
+        };
+        ListenerDef::new(name, handler).queue("jobs").set("concurrency", "4-4").set("prefetch", "1")
+    };
+    create_topics(&["jobs"], 2).await;
+    let first = start(&url(""), listener("first")).await;
+    let send = |partition: i32, number: u32| {
+        fill("jobs", partition, [(format!("{partition}.{number}"), number)].into_iter())
+    };
+    send(0, LONG_JOB);
+    send(1, LONG_JOB);
+    wait_until("both jobs run", || STARTED.load(Ordering::Relaxed) == 2).await;
+    let second = start(&url(""), listener("second")).await;
+
+    // Once the rebalance has begun, only one record of each pair is handled.
+    let mut sent = 0;
+    while sent - HANDLED_BY.lock().len() < 5 {
+        let before = HANDLED_BY.lock().len();
+        send(0, 1);
+        send(1, 1);
+        sent += 2;
+        wait_until("the partition that stays continues", || HANDLED_BY.lock().len() > before).await;
+    }
+    assert_eq!(problem(&first, "first"), None);
+    JOBS_MAY_END.add_permits(1);
+    wait_until("the other partition has moved", || HANDLED_BY.lock().len() == sent).await;
+    assert!(HANDLED_BY.lock().contains(&"second"));
+    assert_eq!(STARTED.load(Ordering::Relaxed), 2);
+    or_timeout(first.stop()).await;
+    or_timeout(second.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn workers_still_run_in_parallel_after_two_kills() {
+    static RUNNING: AtomicU32 = AtomicU32::new(0);
+    create_topics(&["killed"], 1).await;
+    fill("killed", 0, (0..500).map(|number| (number.to_string(), number)));
+    // What a process leaves behind that was killed while it repeated the records of a killed one.
+    let mut commit = TopicPartitionList::new();
+    let mut entry = commit.add_partition("killed", 0);
+    entry.set_offset(Offset::Offset(0)).unwrap();
+    entry.set_metadata(r#"corriere:{"offset":0,"claim":200,"crashes":1,"suspect_end":500}"#);
+    let predecessor: BaseConsumer = native_client("corriere.queue.killed").create().unwrap();
+    wait_until("the commit is stored", || predecessor.commit(&commit, CommitMode::Sync).is_ok()).await;
+
+    let handler = async |number: u32, headers: Headers| {
+        assert_eq!(headers.redelivered(), number < 200);
+        RUNNING.fetch_add(1, Ordering::Relaxed);
+        wait_until("four handlers have started", || RUNNING.load(Ordering::Relaxed) >= 4).await;
+    };
+    let app =
+        start(&url(""), ListenerDef::new("killed", handler).queue("killed").set("concurrency", "4-4")).await;
+    wait_for_commit("killed", 500).await;
+    assert_eq!(RUNNING.load(Ordering::Relaxed), 500);
+    or_timeout(app.stop()).await;
 }
 
 /// Runs itself in child processes, whose listener exits on one record.

@@ -16,13 +16,18 @@ use std::time::Duration;
 use corriere::prelude::*;
 use corriere_core::provider::LagGauge;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination, SendOptions};
-use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use self::certificates::Certificates;
 use self::fixture::Kafka;
 use self::ports::free_port;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The users who may do only what a test grants them.
+const RESTRICTED_USERS: [&str; 4] = ["reader", "stranger", "team", "latecomer"];
 
 pub(crate) struct Server {
     pub(crate) kafka: Kafka,
@@ -46,6 +51,7 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
          OAUTH://127.0.0.1:{oauth_port}"
     );
     let (secure, package) = ("listener.name.secure", "org.apache.kafka.common.security");
+    let restricted = RESTRICTED_USERS.map(|user| format!("user_{user}=\"secret\"")).join(" ");
     let config = format!(
         r#"listeners={listeners},PROXIED://127.0.0.1:{proxied_port}
         advertised.listeners={listeners},PROXIED://127.0.0.1:{proxy_port}
@@ -54,13 +60,15 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
         transaction.state.log.num.partitions=1
         transaction.state.log.replication.factor=1
         {oauth_config}
+        authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
+        super.users=User:ANONYMOUS;User:shop
         ssl.keystore.type=PEM
         ssl.keystore.location={valid}
         ssl.truststore.type=PEM
         ssl.truststore.location={ca}
         sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512
         {secure}.ssl.client.auth=required
-        {secure}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required user_shop="secret";
+        {secure}.plain.sasl.jaas.config={package}.plain.PlainLoginModule required user_shop="secret" {restricted};
         {secure}.scram-sha-256.sasl.jaas.config={package}.scram.ScramLoginModule required;
         {secure}.scram-sha-512.sasl.jaas.config={package}.scram.ScramLoginModule required;"#
     );
@@ -73,6 +81,43 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
 pub(crate) fn url(options: &str) -> String {
     // A member learns of a rebalance with its next heartbeat. A busy machine must not get it evicted.
     format!("{}?kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000{options}", SERVER.kafka.url())
+}
+
+/// Returns the URL with which one of the [`RESTRICTED_USERS`] logs in.
+pub(crate) fn url_of(user: &str) -> String {
+    let (ca, valid) = (SERVER.certificates.path("ca"), SERVER.certificates.path("valid"));
+    format!(
+        "kafka+ssl://127.0.0.1:{}?tls.ca={ca}&tls.certificate={valid}&jms.userName={user}&jms.password=secret\
+         &kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000",
+        SERVER.secure_port
+    )
+}
+
+/// Creates topics with the cluster's defaults, as an operator would, and waits until the node knows them.
+pub(crate) async fn create_topics(names: &[&str], partitions: i32) {
+    let admin: AdminClient<_> = native_client("admin").create().unwrap();
+    let topics =
+        Vec::from_iter(names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(1))));
+    for result in admin.create_topics(&topics, &AdminOptions::new()).await.unwrap() {
+        result.unwrap();
+    }
+    for name in names {
+        let has_leader =
+            |partition| admin.inner().fetch_watermarks(name, partition, Duration::from_secs(5)).is_ok();
+        wait_until("the topic has its leaders", || (0..partitions).all(has_leader)).await;
+    }
+}
+
+/// Returns a native consumer of the only partition of `topic`.
+pub(crate) fn native_reader(topic: &str) -> StreamConsumer {
+    let consumer: StreamConsumer = native_client("native").create().unwrap();
+    consumer.assign(&TopicPartitionList::from_iter([(topic.to_owned(), 0, Offset::Beginning)])).unwrap();
+    consumer
+}
+
+/// Returns why the listener `id` is not healthy.
+pub(crate) fn problem(app: &Application, id: &str) -> Option<String> {
+    app.container(id).unwrap().status().problem()
 }
 
 pub(crate) fn native_client(group: &str) -> ClientConfig {

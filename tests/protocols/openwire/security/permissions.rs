@@ -8,7 +8,9 @@ use corriere_activemq::structures::{
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
-use corriere_core::{AcknowledgeMode, Destination, DestinationKind, Message, SendOptions};
+use corriere_core::{
+    AcknowledgeMode, ConsumerOptions, Destination, DestinationKind, Message, RedeliveryOverrides, SendOptions,
+};
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 
 use super::*;
@@ -276,4 +278,16 @@ async fn names_with_a_line_feed_cannot_forge_a_line_in_an_applications_own_log()
     peer.expect_rejection(peer.consumer_info((1, 1), &destination, 1)).await;
     let log = logged();
     assert!(log.contains(r"x\nFORGED") && !log.contains("\nFORGED"), "{log}");
+}
+
+#[tokio::test]
+async fn consumer_needs_the_write_permission_for_a_dead_letter_queue_that_it_names() {
+    let app = start_example("named-dlq").await;
+    let connection = connect_as(&app, "guest").await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    for (name, expected) in [("GUEST.FAILED", true), ("USERS.A", false)] {
+        let redelivery = RedeliveryOverrides::default().with_dead_letter_queue(queue(name));
+        let options = ConsumerOptions::default().with_redelivery(redelivery);
+        assert_eq!(is_allowed(session.create_consumer_with(&queue("GUEST.A"), &options).await), expected);
+    }
 }
