@@ -49,7 +49,7 @@ async fn ten_orders_get_ten_emails(app: TestApp) {
     assert_eq!(fs::read_dir(outbox.path()).unwrap().count(), 10);
 }
 
-#[corriere::test(faults)]
+#[corriere::test]
 async fn malformed_order_is_dead_lettered(app: TestApp) {
     let (app, _outbox) = start(app).await;
 

@@ -87,9 +87,15 @@ impl Explorer<'_> {
         let (name, steps, elapsed) = (self.name, count_steps(selected), start.elapsed().as_millis());
         println!("`{name}` passed with {struck} faults at {steps} steps in {elapsed} ms");
         if struck < selected.len() {
-            println!(
-                "`{name}` did not reach the step of {} more, which only some runs take",
+            self.announce(&format!(
+                "left out {} faults, because only some runs reach their step",
                 selected.len() - struck
+            ));
+        }
+        if cases.is_empty() && first.volatile_listeners.is_empty() {
+            self.announce(
+                "had no step that can get a fault; start the `TestApp` that it is given, wait until that is `idle`, and \
+                 wrap sends outside listeners in `call`",
             );
         }
         if !left_out.is_empty() {
@@ -102,8 +108,8 @@ impl Explorer<'_> {
         }
         for listener in &first.volatile_listeners {
             self.announce(&format!(
-                "left out the steps of `{listener}`, because a subscription that is not durable misses messages whenever \
-                 its connection is lost"
+                "left out the steps of `{listener}`, because its connection has a subscription that is not durable, which \
+                 misses messages in any outage"
             ));
         }
         Ok(())
@@ -113,7 +119,7 @@ impl Explorer<'_> {
         let case = Case::parse(text).ok_or_else(|| {
             format!("{CASE_VARIABLE} is `{text}`; expected `all`, or a case such as `on_email:before-ack-1`")
         })?;
-        if self.run(Some(case), None, 0)?.fault.is_none() {
+        if self.run(Some(case), Some(WAIT_TIMEOUT), 0)?.fault.is_none() {
             self.announce(&format!("had no fault, because it never reached `{text}`"));
         }
         Ok(())

@@ -8,6 +8,9 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, dead_letter};
 use parking_lot::Mutex;
 
+/// Starts the name of each copy, so that no wildcard for the queue matches it.
+const COPY_PREFIX: &str = "corriere-group-";
+
 #[derive(Debug, Default)]
 pub(super) struct Groups(Mutex<Vec<Group>>);
 
@@ -35,7 +38,7 @@ impl Groups {
         let source = match rivals.iter().find(|group| group.name == name) {
             Some(known) => known.source.clone(),
             None => {
-                let copy = Destination::queue(&format!("{}.group{}", queue.name(), rivals.len() + 1));
+                let copy = Destination::queue(&format!("{COPY_PREFIX}{}.{}", rivals.len(), queue.name()));
                 let source = copy.ok().filter(|_| !rivals.is_empty()).unwrap_or_else(|| queue.clone());
                 groups.push(Group { queue: queue.clone(), name, source: source.clone() });
                 source
@@ -79,4 +82,9 @@ impl Groups {
             Arc::make_mut(message).headers_mut().destination = Some(group.queue.clone());
         }
     }
+}
+
+/// Returns the name that a message was sent to, given the one that [`Groups::spread`] has left.
+pub(super) fn without_copies(name: &str) -> &str {
+    name.split_once(&format!(",{COPY_PREFIX}")).map_or(name, |(queue, _)| queue)
 }

@@ -96,6 +96,7 @@ impl RunningTestApp {
             delayed,
             failures: tally.failures,
             may_have_duplicates: self.run().has_struck(),
+            had_fault: self.run().has_struck_at(listener.id),
         }
     }
 

@@ -51,7 +51,7 @@ struct State {
     phase: Phase,
     /// The commands that fail when the application learns of the loss.
     unanswered: Vec<Confirmer>,
-    /// The only call that has lost this connection, if it belongs to a template.
+    /// The only call that has lost this connection, if it belongs to a template, until the call learns of that.
     lost_by: Option<CallId>,
     transactions: HashMap<TransactionId, Transaction>,
     /// The latest delivery of each subscription that the client has said it has taken.
@@ -229,7 +229,8 @@ impl Link {
             }
             (AckKind::Redelivered { .. }, None) => {
                 // An error handler may have chosen a delay.
-                if self.run.on_release(&self.id, messages, "returned it to the broker") {
+                let is_interrupted = self.run.on_release(&self.id, messages, "returned it to the broker");
+                if is_interrupted {
                     ack.kind = redeliver_at_once();
                 }
             }
@@ -273,8 +274,10 @@ impl Link {
             self.runtime.spawn(Arc::clone(self).lose(receipt, stop));
         } else {
             self.state.lock().lost_by = Some(call);
+            let link = Arc::clone(self);
             self.runtime.spawn(async move {
                 take_effect(receipt).await;
+                link.state.lock().lost_by = None;
                 drop(confirmer);
             });
         }

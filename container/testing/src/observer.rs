@@ -48,7 +48,7 @@ impl DeliveryObserver for OutcomeRecorder {
                 tally.failures.push(failure.clone());
             }
             (Verdict::AsReported, None) => {
-                tally.acked += u64::from(report.outcome == DeliveryOutcome::Settled)
+                tally.acked += u64::from(report.outcome == DeliveryOutcome::Settled);
             }
         }
     }

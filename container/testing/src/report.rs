@@ -100,12 +100,12 @@ fn advice(Fault { case, has_stopped_handler }: &Fault, record: &Record) -> Strin
                 "A commit on {} is not atomic: the sends take effect first, so a `transacted` listener can send a message \
                  twice.\nLet the receiver skip the copy by a key of your own, with `idempotent(key = \"…\")`, or give both \
                  listeners an `Inbox`.",
-                record.brokers.first().unwrap_or(&"this broker")
+                if let [broker] = record.brokers[..] { broker } else { "this broker" }
             );
         }
         (Action::Acknowledge | Action::Commit, Timing::Before) => {
             "The broker delivers a message again until it is acknowledged, so a handler can run twice.\n\
-             Make its effects safe to repeat, or skip the second run with `idempotent` or an `Inbox`."
+             Make its effects safe to repeat, or skip the second run with `idempotent`. For database writes, use an `Inbox`."
         }
         (Action::Acknowledge | Action::Commit, _) => {
             "The broker has done what it was asked, but the application cannot know that.\n\

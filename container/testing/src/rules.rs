@@ -92,6 +92,7 @@ impl RuledProvider {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods, reason = "a default would replace the production provider's rule")]
 impl Provider for RuledProvider {
     fn clock(&self) -> Clock {
         self.broker.clock()

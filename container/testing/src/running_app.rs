@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,15 +11,12 @@ use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, timeout_at};
 
+use super::case::CALLER;
 use super::run::Run;
 use super::setup::{Instance, STOPPED};
 use corriere_container::application::Application;
 use corriere_container::config::Destinations;
-
-/// How long a wait lasts once the production broker's rules have refused something, which is the likely cause.
-const PATIENCE_AFTER_REFUSAL: Duration = Duration::from_secs(5);
 
 /// A running test application. Its methods panic instead of returning errors.
 ///
@@ -118,7 +114,7 @@ impl RunningTestApp {
     pub async fn call<T, E: fmt::Debug>(&self, mut code: impl AsyncFnMut() -> Result<T, E>) -> T {
         let run = self.run();
         loop {
-            let (was_struck, call) = (run.has_struck_caller(), run.begin_caller());
+            let (was_struck, call) = (run.has_struck_at(CALLER), run.begin_caller());
             match code().await {
                 Ok(value) => {
                     run.end_caller(call, "returned Ok".to_owned());
@@ -126,7 +122,7 @@ impl RunningTestApp {
                 }
                 Err(error) => {
                     run.end_caller(call, "returned an error".to_owned());
-                    assert!(run.has_struck_caller() && !was_struck, "the call failed: {error:?}");
+                    assert!(run.has_struck_at(CALLER) && !was_struck, "the call failed: {error:?}");
                 }
             }
         }
@@ -288,16 +284,9 @@ impl RunningTestApp {
     }
 
     async fn with_timeout<F: Future>(&self, description: &str, future: F) -> F::Output {
-        let (start, mut future) = (Instant::now(), pin!(future));
-        let mut waited = Duration::ZERO;
-        loop {
-            waited = self.run().patience.min(waited + PATIENCE_AFTER_REFUSAL);
-            if let Ok(output) = timeout_at(start + waited, &mut future).await {
-                return output;
-            }
-            let is_over = waited == self.run().patience || self.run().has_refusals();
-            assert!(!is_over, "timed out after {waited:.0?} waiting for {description}");
-        }
+        let patience = self.run().patience;
+        let result = tokio::time::timeout(patience, future).await;
+        result.unwrap_or_else(|_| panic!("timed out after {patience:.0?} waiting for {description}"))
     }
 
     fn resolve(&self, destination: &DestinationRef) -> Destination {

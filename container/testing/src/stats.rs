@@ -14,6 +14,8 @@ pub struct ListenerStats {
     pub(super) failures: Vec<String>,
     /// Whether a fault may have duplicated a message.
     pub(super) may_have_duplicates: bool,
+    /// Whether that fault has struck this listener, which then must not fail a good message.
+    pub(super) had_fault: bool,
 }
 
 /// One counter of [`ListenerStats`]. Call [`CountAssertion::times`] to assert its value.
@@ -23,12 +25,16 @@ pub struct CountAssertion<'a> {
     stats: &'a ListenerStats,
     label: &'static str,
     count: u64,
+    may_be_higher: bool,
 }
 
 impl ListenerStats {
     /// Starts an assertion on the number of messages that were handled successfully and acknowledged.
     pub fn acked(&self) -> CountAssertion<'_> {
-        self.assertion("acknowledged", self.acked)
+        CountAssertion {
+            may_be_higher: self.may_have_duplicates,
+            ..self.assertion("acknowledged", self.acked)
+        }
     }
 
     /// Starts an assertion on the number of failed handler invocations, including failures that were retried.
@@ -54,7 +60,12 @@ impl ListenerStats {
     }
 
     fn assertion(&self, label: &'static str, count: u64) -> CountAssertion<'_> {
-        CountAssertion { stats: self, label, count }
+        CountAssertion {
+            stats: self,
+            label,
+            count,
+            may_be_higher: self.may_have_duplicates && !self.had_fault,
+        }
     }
 }
 
@@ -62,14 +73,15 @@ impl<'a> CountAssertion<'a> {
     /// Asserts that the count equals `expected`.
     ///
     /// The fault of a `#[corriere::test(faults)]` can duplicate a message, which is no error in itself. After the fault,
-    /// the count may therefore be higher, unless `expected` is 0.
+    /// the count may therefore be higher, unless `expected` is 0. For the listener that had the fault, that holds only for
+    /// [`acked`](ListenerStats::acked).
     ///
     /// # Panics
     /// Panics with the listener's full statistics if the count differs.
     #[track_caller]
     pub fn times(self, expected: u64) -> &'a ListenerStats {
-        let Self { stats, label, count } = self;
-        let has_duplicates = stats.may_have_duplicates && expected > 0 && count > expected;
+        let Self { stats, label, count, may_be_higher } = self;
+        let has_duplicates = may_be_higher && expected > 0 && count > expected;
         assert!(
             count == expected || has_duplicates,
             "listener `{}`: expected {expected} {label}, got {stats}",

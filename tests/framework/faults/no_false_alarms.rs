@@ -19,6 +19,7 @@ fn correct_services_of_every_kind_pass_with_faults_100_times() {
         request_from_a_handler,
         retry_waits_for_its_delay,
         last_attempt_ends_in_a_dead_letter,
+        handler_repeats_its_own_send,
         handler_times_out,
         rate_limit_is_not_used_up,
         job_with_an_inbox,
@@ -52,9 +53,7 @@ async fn concurrent_workers(app: TestApp) {
 
 #[jms_listener(queue = "in", batch(size = 2, linger = "1ms"))]
 async fn store_batch(numbers: Batch<i64>, stored: Bean<Effects>) {
-    for number in numbers.iter() {
-        stored.add(*number);
-    }
+    stored.0.lock().unwrap().extend(numbers.iter());
 }
 
 #[corriere::test(faults)]
@@ -140,6 +139,18 @@ async fn last_attempt_ends_in_a_dead_letter(app: TestApp) {
     app.advance(secs(10));
     app.settled(send_and_fail::DEF).await.failed().times(2);
     assert_eq!(app.dead_letters("in").await.len(), 1);
+}
+
+#[jms_listener(queue = "in")]
+async fn send_until_confirmed(number: i64, template: Bean<JmsTemplate>) {
+    while template.convert_and_send_to("out", &number).await.is_err() {}
+}
+
+#[corriere::test(faults)]
+async fn handler_repeats_its_own_send(app: TestApp) {
+    let app = app.listeners([send_until_confirmed::DEF]).start().await;
+    app.send("in", &7).await;
+    assert!(drain::<i64>(&app, "out").await.contains(&7));
 }
 
 #[jms_listener(queue = "in", timeout = "500ms", redelivery(maximum_redeliveries = 0))]

@@ -57,6 +57,23 @@ async fn returned_error_is_reported_like_a_panic(app: TestApp) -> Result<(), Str
     }
 }
 
+#[jms_listener(queue = "in")]
+async fn give_up_on_any_error(number: i64, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
+    if number == 0 || template.convert_and_send_to("out", &number).await.is_err() {
+        return Err(ListenerError::dead_letter("invalid"));
+    }
+    Ok(())
+}
+
+#[corriere::test(faults)]
+#[should_panic(expected = "expected 1 dead-lettered, got 0 acknowledged, 1 failed, 2 dead-lettered")]
+async fn dead_letter_that_the_fault_causes_is_counted(app: TestApp) {
+    let app = app.listeners([give_up_on_any_error::DEF]).start().await;
+    app.send("in", &0).await;
+    app.send("in", &7).await;
+    app.settled(give_up_on_any_error::DEF).await.dead_lettered().times(1);
+}
+
 #[test]
 fn variable_selects_one_case() {
     let run = |case| output_of("bugs::email_is_sent_twice", case);
@@ -76,6 +93,7 @@ fn each_step_gets_its_faults() {
         ("bugs::idempotent_listener_sends_one_email", "passed with 4 faults at 2 steps"),
         ("bugs::forward_with_a_key_is_credited_once_on_kafka", "passed with 5 faults at 2 steps"),
         ("bugs::write_and_send_with_an_inbox_lose_nothing", "passed with 4 faults at 2 steps"),
+        ("bugs::request_that_sends_through_the_outbox_loses_nothing", "had no step that can get a fault"),
         ("no_false_alarms::subscription_that_is_not_durable", "left out the steps of `ticker`"),
     ] {
         assert_contains(&output_of(test, ""), summary);

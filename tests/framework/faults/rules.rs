@@ -167,7 +167,7 @@ async fn dead_letter_queue_must_have_a_name_that_the_provider_accepts(app: TestA
 
 #[corriere::test]
 async fn listener_reads_a_binary_key_and_a_header_from_the_native_record(app: TestApp) {
-    let read = async |record: corriere::core::NativeRecord| {
+    let read = async |record: NativeRecord| {
         assert_eq!(record.key(), Some(&[0xFF, 0][..]));
         assert!(record.header("X-Request-ID").is_some());
         record.topic().to_owned()

@@ -22,7 +22,7 @@ pub(super) use self::call::CallId;
 use self::state::State;
 pub(super) use self::state::{Fault, Line, Operation, Record, Strike};
 use super::case::{Action, CALLER, Case, OUTBOX, Timing};
-use super::groups::Groups;
+use super::groups::{self, Groups};
 
 /// The default timeout of the harness's waits. The test fails if it expires.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,13 +109,14 @@ impl Run {
         state::add_note(&mut self.state.lock().record.refusals, text);
     }
 
-    pub(super) fn has_refusals(&self) -> bool {
-        !self.state.lock().record.refusals.is_empty()
-    }
-
     /// Returns whether the fault has happened.
     pub(super) fn has_struck(&self) -> bool {
         self.state.lock().record.fault.is_some()
+    }
+
+    /// Returns whether the fault has happened at a step of `owner`.
+    pub(super) fn has_struck_at(&self, owner: &str) -> bool {
+        self.state.lock().record.fault.as_ref().is_some_and(|fault| fault.case.step.owner == owner)
     }
 
     /// Returns whether the fault has happened, and the application has yet to catch up.
@@ -197,10 +198,6 @@ impl Run {
         let call = &mut self.state.lock().calls[call];
         call.is_over = true;
         call.events.push(event);
-    }
-
-    pub(super) fn has_struck_caller(&self) -> bool {
-        self.state.lock().record.fault.as_ref().is_some_and(|fault| fault.case.step.owner == CALLER)
     }
 
     /// Records the outcome of a delivery, on the task of its worker.
@@ -313,5 +310,5 @@ pub(super) fn sent_to(destination: &Destination) -> String {
 
 /// The generated name of a temporary destination would tell the reader nothing.
 fn display_name(destination: &Destination) -> &str {
-    if destination.is_temporary() { "the reply queue" } else { destination.name() }
+    if destination.is_temporary() { "the reply queue" } else { groups::without_copies(destination.name()) }
 }
