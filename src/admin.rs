@@ -6,10 +6,9 @@ pub mod model {
         AssignRequest, AssignResponse, BodyData, BrowsePage, BrowseQuery, BrowsedMessage, ConnectionInfo,
         ConsumerInfo, Counts, DeadLetterGroup, DeadLetterSummary, DestinationInfo, DestinationQuery,
         EXPORT_VERSION, EditRequest, ErrorResponse, FilterInfo, Health, ImportResult, InvalidMessage,
-        ListenerInfo, MemberInfo, MessageData, MessageFilter, MessageState, MoveRequest, OperationResult,
-        Overview, ProducerInfo, QuotaInfo, Rates, ReceiveRequest, ReceiveResponse, Record, RetainedInfo,
-        SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary, Sample, ScheduleInfo, SendRequest,
-        SendResponse, Stall, StallReason, Storage, SubscriptionDefinition, SubscriptionInfo, TransactionInfo,
-        TypedValue,
+        MemberInfo, MessageData, MessageFilter, MessageState, MoveRequest, OperationResult, Overview,
+        ProducerInfo, QuotaInfo, Rates, ReceiveRequest, ReceiveResponse, Record, RetainedInfo, Sample,
+        ScheduleInfo, SendRequest, SendResponse, Stall, StallReason, Storage, SubscriptionDefinition,
+        SubscriptionInfo, TransactionInfo, TypedValue,
     };
 }

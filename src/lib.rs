@@ -40,6 +40,7 @@
 //! | Run a business process across several messages | [`saga`] |
 //! | Run a function every night or every few seconds | [`scheduled`] |
 //! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
+//! | Watch the service and act on it in a browser | `console` (feature `console`) |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 //! | Support another broker | `provider` and `conformance` (features of the same names) |
 
@@ -60,6 +61,8 @@ pub mod broker;
 pub mod config;
 #[cfg(feature = "conformance")]
 pub mod conformance;
+#[cfg(feature = "console")]
+pub mod console;
 pub mod core;
 mod features;
 pub mod listener;

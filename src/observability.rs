@@ -19,5 +19,5 @@ pub use corriere_container::observability::continue_trace;
 pub use corriere_container::observability::{
     ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, LogWriter, log_filter,
 };
-#[cfg(feature = "prometheus")]
+#[cfg(any(feature = "prometheus", feature = "console"))]
 pub use corriere_observability::ManagementAccess;

@@ -15,7 +15,7 @@ pub use corriere_container::listener::{
 };
 pub use corriere_core::{Delivery, Headers, Message, NativeRecord, Properties, Schedule, Selector, Session};
 pub use corriere_macros::{jms_listener, jms_listeners};
-#[cfg(feature = "prometheus")]
+#[cfg(any(feature = "prometheus", feature = "console"))]
 pub use corriere_observability::ManagementAccess;
 #[cfg(feature = "postgres")]
 pub use corriere_sql::UsePgPool;

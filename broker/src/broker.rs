@@ -439,6 +439,15 @@ impl Provider for Broker {
         self.0.query(|machine| machine.check_later_send(message, now))
     }
 
+    fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
+        if destination.is_topic() {
+            let (name, mut all) = (subscription?, self.durable_subscriptions().into_iter());
+            return all.find(|it| *it.name == *name && it.topic == *destination).map(|it| it.counts.pending);
+        }
+        let pending = |queue: Destination| self.counts(&queue).unwrap_or_default().pending;
+        (!destination.is_wildcard()).then(|| destination.members().map(pending).sum())
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,

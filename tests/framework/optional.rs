@@ -1,10 +1,11 @@
-//! Tests of the framework's optional features: the outbox, jobs, sagas, the admin API and the guide's snippets.
+//! Tests of the framework's optional features: the outbox, jobs, sagas, the admin API, the console and the guide's snippets.
 //!
 //! As in `main.rs`, an application must select its listeners with `listeners(…)`.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod admin;
+mod console;
 mod docs;
 mod faults;
 mod jobs;

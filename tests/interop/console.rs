@@ -1,4 +1,4 @@
-//! Tests the web console by driving it with Chromium. The steps are in `node/console.js`.
+//! Tests the broker's console by driving it with Chromium. The steps are in `node/console.js`.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -77,42 +77,6 @@ async fn operator_can_retry_a_dead_letter_and_open_every_console_page() {
 
     run_script(&app, "broker");
     assert!(!connection.is_open(), "the script closes the remote connection");
-    app.stop().await;
-}
-
-static HAS_DELIVERY_FAILED: AtomicBool = AtomicBool::new(false);
-
-#[derive(Serialize, Deserialize)]
-enum Parcel {
-    Packed,
-    Delivered,
-}
-
-#[corriere::saga(header = "parcel")]
-impl Parcel {
-    #[start(queue = "parcels")]
-    async fn packed() -> Self {
-        Self::Packed
-    }
-
-    // Fails on its first call.
-    #[on(queue = "deliveries")]
-    async fn delivered(&mut self) -> anyhow::Result<()> {
-        ensure!(HAS_DELIVERY_FAILED.swap(true, Ordering::Relaxed), "nobody is at home");
-        *self = Self::Delivered;
-        Ok(())
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Chromium, Node.js and playwright-core"]
-async fn operator_can_find_retry_and_abort_a_saga_instance() {
-    let directory = tempfile::tempdir().unwrap();
-    let builder = admin_application(CONFIG)
-        .data_directory(directory.path())
-        .set("broker.store.max_file_length", "1MiB");
-    let app = builder.listeners(Parcel::DEFS).start().await.unwrap();
-    run_script(&app, "sagas");
     app.stop().await;
 }
 

@@ -26,6 +26,7 @@ mod programs;
 mod protobuf;
 mod security;
 mod selectors;
+mod service_console;
 mod soap;
 mod suite;
 mod test_broker;

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere::broker::BrokerAccess;
+use corriere::observability::ManagementAccess;
 use corriere::{Application, ApplicationBuilder};
 use serde_json::{Value, json};
 use ureq::http::{Request, Response};
@@ -22,7 +23,12 @@ pub fn admin_application(config: &str) -> ApplicationBuilder {
     application_builder(&format!("[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}"))
 }
 
-/// A blocking HTTP client for the admin API. Its methods take a request line of the form `METHOD PATH`.
+/// Makes an application serve its console on a free port.
+pub fn with_console(builder: ApplicationBuilder) -> ApplicationBuilder {
+    builder.set("management.listen", "127.0.0.1:0").set("management.console", true)
+}
+
+/// A blocking HTTP client for the admin API or the console's. Its methods take a request line of the form `METHOD PATH`.
 /// Relative paths are resolved against `/api/v1`.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
@@ -34,6 +40,18 @@ impl AdminClient {
     #[must_use]
     pub fn new(app: &Application) -> Self {
         Self { url: app.admin_url().unwrap() }
+    }
+
+    /// Creates a client for the console on the management endpoint.
+    #[must_use]
+    pub fn console(app: &Application) -> Self {
+        Self::at(format!("{}/console", app.management_url().unwrap()))
+    }
+
+    /// Creates a client for the console at `url`.
+    #[must_use]
+    pub fn at(url: String) -> Self {
+        Self { url }
     }
 
     /// Returns a client that uses HTTP Basic authentication.
@@ -69,7 +87,7 @@ impl AdminClient {
     #[track_caller]
     pub fn ok(&self, line: &str, body: &str) -> Value {
         match self.call(line, body) {
-            (200, text) => serde_json::from_str(&text).unwrap(),
+            (200 | 202, text) => serde_json::from_str(&text).unwrap(),
             (204, _) => Value::Null,
             failure => panic!("{line} failed: {failure:?}"),
         }

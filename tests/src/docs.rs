@@ -105,6 +105,9 @@ mod sagas {}
 #[doc = include_str!("../../docs/guide/configuration.md")]
 mod configuration {}
 
+#[doc = include_str!("../../docs/guide/console.md")]
+mod console {}
+
 #[doc = include_str!("../../docs/guide/testing.md")]
 mod testing {}
 

@@ -16,7 +16,7 @@ use crate::workspace::Workspace;
 const SOURCES: &[&str] = &["SECURITY.md", "benches/README.md", "benches/targets.md", "docs", "examples"];
 /// The pages whose links are checked as a repository browser shows them.
 const MARKDOWN_GLOBS: &[&str] =
-    &["*.md", "broker/admin/console/*.md", "benches/*.md", "docs/**/*.md", "examples/**/*.md"];
+    &["*.md", "core/web/*.md", "benches/*.md", "docs/**/*.md", "examples/**/*.md"];
 /// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not work at the root.
 const FRONT_PAGE: &str =
     r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;

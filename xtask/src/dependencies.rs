@@ -29,8 +29,12 @@ const LAYERS: &[(&str, &[&str])] = &[
         "container/sql",
         &["core", "core/config", "core/database", "templates", "container", "providers/postgres"],
     ),
-    ("container/testing", &["core", "templates", "container", "container/*", "broker", "broker/*"]),
-    ("container/*", &["core", "core/*", "templates", "container"]),
+    (
+        "container/testing",
+        &["core", "core/json", "templates", "container", "container/*", "broker", "broker/*"],
+    ),
+    ("container/console", &["core", "core/*", "templates", "container", "container/sql"]),
+    ("container/*", &["core", "core/*", "templates", "container", "container/console"]),
     ("providers/postgres", &["core", "core/database", "providers/kit"]),
     ("providers/*", &["core", "core/socket", "core/tls", "providers/kit"]),
     ("broker", &["core", "broker/stores/interface"]),
@@ -45,7 +49,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("broker/protocols/openwire", &["core", "core/socket", "providers/activemq", "broker/protocols/net"]),
     ("broker/protocols/*", &["core", "broker/protocols/net"]),
     ("broker/network/*", &["core"]),
-    ("broker/admin", &["core", "broker", "broker/stores/interface", "broker/protocols/net"]),
+    (
+        "broker/admin",
+        &["core", "core/json", "core/web", "broker", "broker/stores/interface", "broker/protocols/net"],
+    ),
     (
         "broker/host",
         &[
@@ -71,7 +78,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// The features with which a service uses another broker or a database. They must not add a crate of our broker.
 const BROKERLESS_FEATURES: &str =
-    "kafka,nats,rabbitmq,openwire,tls,postgres,mysql,sqlite,prometheus,opentelemetry,schema-registry";
+    "kafka,nats,rabbitmq,openwire,tls,postgres,mysql,sqlite,prometheus,opentelemetry,schema-registry,console";
 
 /// Pairs of sets of features, of which the second must only add crates to the first.
 const ADDITIONS: &[(&str, &str)] = &[

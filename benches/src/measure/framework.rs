@@ -1,5 +1,6 @@
 //! Sends with `JmsTemplate` and receives with `#[jms_listener]`, at default settings.
 
+use std::convert::Infallible;
 use std::fmt::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -104,14 +105,29 @@ impl Producer for Caller {
 /// Measures the throughput and latency of an application with the producers and listeners that `load`
 /// describes.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
+    Box::pin(measure_beside(load, directory, async |_| std::future::pending().await)).await
+}
+
+/// Like [`measure`], while `bystander` uses the application.
+pub(super) async fn measure_beside(
+    load: &Load,
+    directory: &Path,
+    bystander: impl AsyncFnOnce(&Application) -> Result<Infallible>,
+) -> Result<Value> {
     let meter = Meter::leak(load.shape.payload, load.shape.window, load.subscribers.unwrap_or(1));
     let app = start(load, directory, meter, listeners(load)).await?;
     let producers = producers(&app, load, meter)?;
-    let result = if load.pipeline == Some(Pipeline::RequestReply) {
-        let callers = producers.into_iter().map(|producer| Caller { producer, meter }).collect();
-        driver::run(&load.shape, meter, callers).await
-    } else {
-        driver::run(&load.shape, meter, producers).await
+    let run = async {
+        if load.pipeline == Some(Pipeline::RequestReply) {
+            let callers = producers.into_iter().map(|producer| Caller { producer, meter }).collect();
+            driver::run(&load.shape, meter, callers).await
+        } else {
+            driver::run(&load.shape, meter, producers).await
+        }
+    };
+    let result = tokio::select! {
+        result = run => result,
+        Err(error) = bystander(&app) => Err(error),
     };
     app.stop().await;
     result
@@ -163,6 +179,9 @@ async fn start(
              message_converter = '{converter}'\ndelivery_mode = '{mode}'\ntransacted = {}",
             load.shape.batch > 1
         )?;
+    }
+    if load.console {
+        writeln!(config, "[management]\nlisten = '127.0.0.1:0'\nconsole = true")?;
     }
     if load.shape.url.is_none() {
         writeln!(config, "[broker]\nname = 'local'")?;

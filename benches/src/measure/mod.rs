@@ -3,6 +3,7 @@
 mod backlog;
 mod broker;
 mod cluster;
+mod console;
 mod faults;
 mod framework;
 mod instructions;
@@ -134,6 +135,10 @@ pub(crate) enum Workload {
     Burst,
     /// Measure how much an open web console reduces the broker's throughput.
     Console,
+    /// Measure how much an open console reduces a service's throughput.
+    ServiceConsole(Load),
+    /// Measure how long the service's console takes to show the first of many dead letters.
+    DeadLetterPage { letters: u32 },
     /// Measure the server's recovery time after `kill -9`.
     Crash,
 }
@@ -185,6 +190,8 @@ impl Workload {
             Self::Mqtt(scenario) => scenario.measure(directory).await,
             Self::Burst => server::burst(directory).await,
             Self::Console => server::console(directory).await,
+            Self::ServiceConsole(load) => console::throughput(load, directory).await,
+            Self::DeadLetterPage { letters } => console::first_page(directory, letters).await,
             Self::Crash => server::crash(directory).await,
         }
     }

@@ -72,6 +72,9 @@ pub(crate) struct Load {
     /// The URL of the running PostgreSQL server.
     #[arg(skip)]
     pub(crate) database: Option<String>,
+    /// Whether the application serves its console.
+    #[arg(skip)]
+    pub(crate) console: bool,
     /// Publish to a topic with this many subscribers. The reported rate is deliveries per second, summed over
     /// all subscribers.
     #[arg(long)]

@@ -1,9 +1,10 @@
 // The actions that change messages and destinations. `source` is the API path of a queue, topic or subscription.
 
-import { request } from "./api.js";
-import { h } from "./dom.js";
-import { decodeBody, number, plural } from "./format.js";
-import { announceChange, ask, closeDialogs, field, toast } from "./widgets.js";
+import { request } from "./shared/api.js";
+import { h } from "./shared/dom.js";
+import { number, plural } from "./shared/format.js";
+import { askForEdit, parseProperties } from "./shared/message.js";
+import { announceChange, ask, closeDialogs, field, toast } from "./shared/widgets.js";
 
 const SKIP_REASONS = {
   skipped: "in flight or already removed",
@@ -72,41 +73,10 @@ export function remove(source, name, consequence) {
   });
 }
 
-function parseProperties(text) {
-  // Numbers are passed on as typed, so that a long is not rounded and 1.0 remains a double.
-  const keepNumber = (_, value, context) => (typeof value === "number" && context ? JSON.rawJSON(context.source) : value);
-  try {
-    return JSON.parse(text || "{}", keepNumber);
-  } catch (error) {
-    throw new Error(`The properties are not valid JSON: ${error.message}`);
-  }
-}
-
 export function editAndRetry(source, message) {
-  // Only a text body can pass through a text area without being changed.
-  const { type, text: original } = decodeBody(message.body);
-  const body = type === "text" && field("Body", "text", { rows: 12 }, "textarea");
-  const input = body && body.querySelector("textarea");
-  if (input) input.value = original;
-  // A text area normalises line breaks, so an edit is detected by comparing with what it shows.
-  const shown = input && input.value;
-  ask({
-    title: "Edit and retry",
-    content: [
-      body || h("p", "This body is not text. Replace it with ", h("code", "corriere retry --file"), "."),
-      field("Properties to set (JSON object)", "properties", { rows: 2, placeholder: '{"region": "eu"}' }, "textarea"),
-      field("Properties to remove (comma-separated)", "removed"),
-    ],
-    confirm: "Retry with changes",
-    async submit({ properties, removed }) {
-      const edit = {
-        id: message.send_id ?? message.id,
-        body: input && input.value !== shown ? { text: input.value } : null,
-        set_properties: parseProperties(properties),
-        remove_properties: removed.split(",").map((name) => name.trim()).filter(Boolean),
-      };
-      report("Retried", await request("POST", `${source}/retry-edited`, edit));
-    },
+  const advice = ["Replace it with ", h("code", "corriere retry --file"), "."];
+  askForEdit(message, advice, async (edit) => {
+    report("Retried", await request("POST", `${source}/retry-edited`, { id: message.send_id ?? message.id, ...edit }));
   });
 }
 

@@ -1,11 +1,12 @@
 // The message browser. It reads messages only on request, never on the refresh timer.
 
 import { editAndRetry, move, purge, retry } from "./actions.js";
-import { get } from "./api.js";
-import { h } from "./dom.js";
-import { bytes, dateTime, decodeBody, hexDump, highlight, plural, typedValue } from "./format.js";
-import { column, numberColumn, pager, table } from "./table.js";
-import { badge, button, card, closeDialogs, code, empty, facts, notice, openDialog } from "./widgets.js";
+import { get } from "./shared/api.js";
+import { h } from "./shared/dom.js";
+import { bytes, dateTime, decodeBody, plural, typedValue } from "./shared/format.js";
+import { showMessage } from "./shared/message.js";
+import { column, numberColumn, pager, table } from "./shared/table.js";
+import { badge, button, card, empty, notice } from "./shared/widgets.js";
 
 const PAGE_MESSAGES = 20;
 const STATES = {
@@ -32,44 +33,22 @@ const SCHEDULE_COLUMNS = [
   numberColumn("Deliveries", (it) => Number(property(it, "scheduledDeliveries"))),
 ];
 
-function showMessage(source, name, { message, state, size, failed_deliveries }) {
+function inspect(source, name, { message, state, size, failed_deliveries }) {
   const filter = { ids: [message.send_id ?? message.id] };
-  const { type, text, binary } = decodeBody(message.body);
   const cause = message.properties.dlqDeliveryFailureCause;
-  const properties = Object.entries(message.properties).map(([key, value]) => {
-    const [valueType, valueText] = typedValue(value);
-    return [key, [valueText, " ", badge(valueType)]];
-  });
   const canRetry = isQueue(source) && (cause != null || state === "parked");
-  const actions = [
-    canRetry && button("Retry", () => retry(source, filter), "primary"),
-    canRetry && button("Edit", () => editAndRetry(source, message)),
-    isQueue(source) && button("Move", () => move(source, name, filter)),
-    button("Delete", () => purge(source, name, filter), "caution"),
-    h("button", { onclick: closeDialogs, autofocus: true }, "Close"),
-  ];
-  openDialog(
-    "drawer",
-    "Message",
-    h("header.heading", h("h2", "Message ", badge(...STATES[state])), h("div.actions", actions)),
-    cause != null && notice("danger", "Failure cause", typedValue(cause)[1]),
-    h("h3", `Body (${type}, ${bytes(size)})`),
-    h("pre", binary ? hexDump(binary) : highlight(text)),
-    h("h3", "Headers"),
-    facts([
-      ["Message ID", code(message.id)],
-      ["Destination", message.destination],
-      ["Sent", dateTime(message.timestamp)],
-      ["Expires", dateTime(message.expiration)],
-      ["Delivery mode", message.persistent ? "Persistent" : "Non-persistent"],
-      ["Priority", message.priority],
-      ["Correlation ID", message.correlation_id],
-      ["Reply to", message.reply_to],
-      ["Type", message.type],
-      ["Failed deliveries", failed_deliveries || null],
-    ]),
-    properties.length > 0 && [h("h3", "Properties"), facts(properties)],
-  );
+  showMessage(message, {
+    title: ["Message ", badge(...STATES[state])],
+    actions: [
+      canRetry && button("Retry", () => retry(source, filter), "primary"),
+      canRetry && button("Edit", () => editAndRetry(source, message)),
+      isQueue(source) && button("Move", () => move(source, name, filter)),
+      button("Delete", () => purge(source, name, filter), "caution"),
+    ],
+    lead: cause != null && notice("danger", "Failure cause", typedValue(cause)[1]),
+    size,
+    details: [["Failed deliveries", failed_deliveries || null]],
+  });
 }
 
 /** Creates the browser for the queue or subscription at the API path `source`. `cause` selects a dead-letter group. */
@@ -83,7 +62,7 @@ export function messageBrowser(source, name, cause) {
   const filter = () => ({ selector: input.value.trim() || undefined, cause });
   const preview = ({ message }) => decodeBody(message.body).text?.slice(0, 200) ?? "(binary)";
   const columns = [
-    column("Body", (it) => button(preview(it).trim() || "(empty)", () => showMessage(source, name, it), "preview")),
+    column("Body", (it) => button(preview(it).trim() || "(empty)", () => inspect(source, name, it), "preview")),
     ...(source.startsWith("scheduled/") ? SCHEDULE_COLUMNS : [column("State", (it) => badge(...STATES[it.state]))]),
     column("Sent", (it) => h("time", dateTime(it.message.timestamp))),
     numberColumn("Priority", (it) => it.message.priority),

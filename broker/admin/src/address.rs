@@ -1,6 +1,5 @@
 //! The address of the admin server.
 
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use axum::http::Uri;
@@ -37,12 +36,8 @@ impl AdminAddress {
     /// Returns whether a `Host` header is an IP address, `localhost` or a configured host name. These values
     /// are safe from DNS rebinding.
     pub(crate) fn is_trusted_host(&self, header: &str) -> bool {
-        let Ok(authority) = header.parse::<Authority>() else { return false };
-        let host = authority.host();
-        let mut names =
-            self.allowed_hosts.iter().map(String::as_str).chain(["localhost", self.authority.host()]);
-        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || names.any(|it| it.eq_ignore_ascii_case(host))
+        let names = self.allowed_hosts.iter().map(String::as_str).chain([self.authority.host()]);
+        corriere_web::is_trusted_host(header, names)
     }
 }
 

@@ -17,14 +17,14 @@ use corriere_net::{Client, Network};
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
-use crate::application::{ManagedApplication, ManagedSaga};
+use crate::application::ManagedApplication;
 use crate::audit::AuditDetails;
 use crate::connection::CallerConnection;
 use crate::disk::DiskGauge;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
-use crate::model::{ListenerInfo, MemberInfo, ScheduleInfo};
+use crate::model::{MemberInfo, ScheduleInfo};
 use crate::slots::RequestGuard;
 use crate::turns::Turns;
 
@@ -186,21 +186,9 @@ impl Caller {
             .collect()
     }
 
-    pub(crate) fn listeners(&self) -> Vec<ListenerInfo> {
-        let application = self.context.application.as_ref().filter(|_| self.principal.is_monitor());
-        application.map(|it| it.listeners()).unwrap_or_default()
-    }
-
     pub(crate) fn members(&self) -> Vec<MemberInfo> {
         match &self.context.application {
             Some(application) if self.principal.is_monitor() => application.members(),
-            _ => Vec::new(),
-        }
-    }
-
-    pub(crate) fn sagas(&self) -> Vec<Arc<dyn ManagedSaga>> {
-        match &self.context.application {
-            Some(application) if self.principal.is_monitor() => application.sagas(),
             _ => Vec::new(),
         }
     }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::{ConnectInfo, Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use corriere_net::security::{AuthenticationError, ClientCertificate};
 use corriere_net::web;
+use corriere_web::{header, is_cross_origin};
 
 use crate::audit::AuditRecord;
 use crate::context::{Caller, Context};
@@ -18,27 +19,6 @@ use crate::slots::Slot;
 
 /// The path of the Jolokia protocol, whose `POST` requests only read.
 pub(crate) const JOLOKIA_PATH: &str = "/api/jolokia";
-
-/// The security headers added to every response. The Content Security Policy forbids inline code. It also
-/// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
-const SECURITY_HEADERS: [(&str, &str); 5] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
-    ),
-    ("x-content-type-options", "nosniff"),
-    ("cross-origin-resource-policy", "same-origin"),
-    ("referrer-policy", "same-origin"),
-    ("cache-control", "no-store"),
-];
-
-pub(crate) async fn add_security_headers(mut response: Response) -> Response {
-    for (name, value) in SECURITY_HEADERS {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
-    response
-}
 
 /// Authenticates a request before its body is read. Also passes the [`Caller`] to the handler and writes the
 /// request's audit record. Cancels the request if the user loses a permission that it depends on.
@@ -87,11 +67,6 @@ pub(crate) async fn authenticate(
     Ok(response)
 }
 
-/// Returns a header as text. A header that is not ASCII is returned as an empty string.
-fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
-}
-
 /// Validates the `Host` header to block DNS rebinding. In this attack, a malicious site makes its own host
 /// name resolve to the broker's address.
 fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
@@ -103,19 +78,6 @@ fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
         "host `{host}` is not allowed without authentication; use an IP address, configure users, or append \
          `?allowed_hosts=NAME` to `broker.admin`"
     )))
-}
-
-/// Detects cross-site request forgery from the `Sec-Fetch-Site` and `Origin` headers. Browsers set at least
-/// one of them on every state-changing request, and scripts cannot override them. Non-browser clients set
-/// neither header.
-fn is_cross_origin(headers: &HeaderMap) -> bool {
-    match (header(headers, "sec-fetch-site"), header(headers, "origin")) {
-        (Some(site), _) => site != "same-origin",
-        (None, Some(origin)) => {
-            origin.split_once("://").is_none_or(|(_, host)| Some(host) != header(headers, "host"))
-        }
-        (None, None) => false,
-    }
 }
 
 fn credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {

@@ -35,6 +35,6 @@ mod slots;
 mod turns;
 
 pub use address::AdminAddress;
-pub use application::{BridgeMetrics, ManagedApplication, ManagedSaga};
+pub use application::{BridgeMetrics, ManagedApplication};
 pub use error::StartError;
 pub use server::{AdminOptions, AdminServer};

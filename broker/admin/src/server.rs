@@ -30,7 +30,7 @@ use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
 use crate::slots::{MAX_CONNECTIONS, Slot, Slots};
 use crate::turns::Turns;
-use crate::{api, console, follower, guard};
+use crate::{api, console, follower};
 
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -165,7 +165,7 @@ async fn run(
     upkeep: impl Future<Output = ()>,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let router = router.layer(middleware::map_response(guard::add_security_headers));
+    let router = router.layer(middleware::map_response(corriere_web::add_security_headers));
     let mut connections = JoinSet::new();
     let mut upkeep = pin!(upkeep);
     let slots = Arc::new(Slots::default());

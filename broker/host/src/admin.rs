@@ -7,12 +7,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use corriere_admin::model::{ListenerInfo, MemberInfo};
+use corriere_admin::model::MemberInfo;
 use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
 use corriere_config::{ConfigError, Setting};
 use corriere_container::application::Application;
-use corriere_container::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
 use corriere_container::observability::Health;
 use corriere_net::Network;
 
@@ -77,16 +76,9 @@ impl Admin {
         started.map(Some).map_err(|error| config_error(setting, error))
     }
 
-    /// Gives the admin server access to the application's listeners and health checks, so that the web
-    /// console can show them.
+    /// Gives the admin server access to the application's health checks and the broker's bridges.
     pub(crate) fn attach(&self, application: &Application, broker: Arc<BrokerHealth>) {
-        self.application.started.get_or_init(|| Started {
-            registry: application.listener_registry(),
-            health: application.health(),
-            broker,
-            #[cfg(feature = "sql")]
-            sagas: crate::sagas::SagaStores::of(application),
-        });
+        self.application.started.get_or_init(|| Started { health: application.health(), broker });
     }
 }
 
@@ -110,32 +102,13 @@ struct ApplicationView {
 
 #[derive(Debug)]
 struct Started {
-    registry: ListenerRegistry,
     health: Health,
     #[cfg_attr(not(feature = "bridge"), expect(dead_code, reason = "only the bridges are read from it"))]
     broker: Arc<BrokerHealth>,
-    #[cfg(feature = "sql")]
-    sagas: crate::sagas::SagaStores,
 }
 
 #[async_trait]
 impl ManagedApplication for ApplicationView {
-    fn listeners(&self) -> Vec<ListenerInfo> {
-        self.started
-            .get()
-            .map(|started| started.registry.all())
-            .unwrap_or_default()
-            .iter()
-            .map(describe)
-            .collect()
-    }
-
-    fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String> {
-        let Started { registry, .. } = self.started.get().ok_or("the application is starting")?;
-        let result = if is_paused { registry.pause(listener) } else { registry.resume(listener) };
-        result.map_err(|error| error.to_string())
-    }
-
     #[cfg(feature = "bridge")]
     fn bridges(&self) -> Vec<corriere_admin::BridgeMetrics> {
         let bridges = self.started.get().map(|started| started.broker.all_bridges()).unwrap_or_default();
@@ -154,11 +127,6 @@ impl ManagedApplication for ApplicationView {
         self.cluster.as_ref().map(|cluster| cluster.members()).unwrap_or_default()
     }
 
-    #[cfg(feature = "sql")]
-    fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
-        self.started.get().map(|started| started.sagas.managed()).unwrap_or_default()
-    }
-
     fn is_live(&self) -> bool {
         self.started.get().is_none_or(|started| !started.health.liveness().is_down())
     }
@@ -167,24 +135,4 @@ impl ManagedApplication for ApplicationView {
         let Some(Started { health, .. }) = self.started.get() else { return false };
         !health.readiness().await.is_down()
     }
-}
-
-fn describe(container: &ListenerContainer) -> ListenerInfo {
-    let status = container.status();
-    let state = match status.state {
-        ContainerState::Running => "running",
-        ContainerState::Paused => "paused",
-        ContainerState::Stopping => "stopping",
-        _ => "stopped",
-    };
-    let mut info = ListenerInfo::default();
-    info.id = container.listener().id.to_owned();
-    info.destination = container.settings().destination.to_string();
-    info.state = state.to_owned();
-    info.workers = status.workers;
-    info.busy = status.busy;
-    info.handled = status.handled;
-    info.failed = status.failed;
-    info.problem = status.problem();
-    info
 }

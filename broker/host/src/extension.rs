@@ -88,13 +88,17 @@ impl Extension for Host {
 
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         let Some(table) = startup.configuration.table::<EmbeddedBrokerConfig>() else { return Ok(None) };
-        // The console needs a broker, also to show the sagas of an application that uses another one.
-        if !startup.uses_local_provider && !has_remote_clients(table) && table.admin.is_none() {
+        if !startup.uses_local_provider && !has_remote_clients(table) {
             let name = &table.name;
             tracing::warn!(
                 "broker `{name}` is not started, because no connection factory has the URL `vm://{name}` and \
                  `broker.listen` is not set"
             );
+            if table.admin.is_some() {
+                tracing::warn!(
+                    "`broker.admin` has no effect; to see listeners and sagas, set `management.console`"
+                );
+            }
             return Ok(None);
         }
         Ok(Some(Box::new(EmbeddedBroker::start(table, startup).await?)))

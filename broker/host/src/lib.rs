@@ -34,8 +34,6 @@ mod metrics;
 mod network;
 #[cfg(feature = "openwire")]
 mod reload;
-#[cfg(all(feature = "admin", feature = "sql"))]
-mod sagas;
 mod settings;
 mod standby;
 #[cfg(test)]

@@ -1,19 +1,22 @@
 //! Runs the management endpoint as a part of the application.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use async_trait::async_trait;
-use corriere_config::{ConfigError, ConfigErrors, Setting};
+use corriere_config::{ConfigError, ConfigErrors, Location, ManagementConfig, Setting};
 use corriere_container::application::{Application, Error};
 use corriere_container::extension::{Extension, Phase, Planned, RunningExtension, Startup};
 use tokio::task::JoinSet;
 
-use crate::endpoint;
+use crate::endpoint::{self, CONSOLE_PATH};
+
+/// The address of an endpoint that only `management.console` asks for.
+const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
 
 /// Adds the management endpoint's address to [`Application`]. It is in the prelude.
 pub trait ManagementAccess {
-    /// Returns the URL of the management endpoint, or `None` if `management.listen` is not set. If port 0 was
-    /// configured, the URL contains the port that the OS assigned.
+    /// Returns the URL of the management endpoint, or `None` if neither `management.listen` nor `management.console` is
+    /// set. The console is at `/console` below it. If port 0 was configured, the URL has the assigned port.
     fn management_url(&self) -> Option<String>;
 }
 
@@ -34,19 +37,39 @@ impl Extension for Management {
     }
 
     fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors) {
-        if let Some(Err(error)) = plan.configuration.management.listen.as_ref().map(parse_address) {
+        if let Err(error) = address(&plan.configuration.management) {
             problems.push(error);
         }
     }
 
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
-        let Some(listen) = &startup.configuration.management.listen else { return Ok(None) };
-        let (socket, address) = endpoint::bind(parse_address(listen)?)
-            .map_err(|error| listen_error(listen, &format!("cannot bind the address: {error}")))?;
-        let mut task = JoinSet::new();
-        task.spawn(endpoint::serve(socket, startup.health.clone()));
+        let config = &startup.configuration.management;
+        let Some(Setting { value: address, location }) = address(config)? else { return Ok(None) };
+        let (socket, address) = endpoint::bind(address).map_err(|error| match config.listen {
+            Some(_) => invalid(&location, &format!("cannot bind the address: {error}")),
+            None => invalid(&location, &format!("cannot bind {address}: {error}; set `management.listen`")),
+        })?;
+        let mut endpoint = Endpoint {
+            address,
+            task: JoinSet::new(),
+            #[cfg(feature = "console")]
+            console: config.console.value.then(|| corriere_console::ServedConsole::new(config)),
+        };
+        #[cfg(feature = "console")]
+        let console = endpoint.console.as_ref().map(corriere_console::ServedConsole::router);
+        #[cfg(not(feature = "console"))]
+        let console = None;
+        endpoint.task.spawn(endpoint::serve(socket, startup.health.clone(), console));
         tracing::info!("management endpoint is listening on http://{address}");
-        Ok(Some(Box::new(Endpoint { address, task })))
+        if config.console.value {
+            tracing::info!("the console is at http://{address}{CONSOLE_PATH}");
+            if !address.ip().is_loopback() {
+                tracing::warn!(
+                    "the console does not use TLS; its token and the messages are sent unencrypted"
+                );
+            }
+        }
+        Ok(Some(Box::new(endpoint)))
     }
 }
 
@@ -54,23 +77,44 @@ impl Extension for Management {
 struct Endpoint {
     address: SocketAddr,
     task: JoinSet<()>,
+    #[cfg(feature = "console")]
+    console: Option<corriere_console::ServedConsole>,
 }
 
 #[async_trait]
 impl RunningExtension for Endpoint {
+    #[cfg(feature = "console")]
+    fn application_started(&self, application: &Application) {
+        if let Some(console) = &self.console {
+            console.attach(application);
+        }
+    }
+
     /// Waits until the port is free.
     async fn stop(mut self: Box<Self>) {
         self.task.shutdown().await;
     }
 }
 
-fn parse_address(listen: &Setting<String>) -> Result<SocketAddr, ConfigError> {
-    listen
-        .value
-        .parse()
-        .map_err(|_| listen_error(listen, "expected an IP address and a port, such as \"127.0.0.1:9464\""))
+/// Returns the address to bind and the key that asks for it, or `None` if there is no endpoint.
+fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, ConfigError> {
+    let console = &config.console;
+    let Some(Setting { value, location }) = &config.listen else {
+        return Ok(console
+            .value
+            .then(|| Setting { value: CONSOLE_ADDRESS, location: console.location.clone() }));
+    };
+    let Ok(address) = value.parse::<SocketAddr>() else {
+        return Err(invalid(location, "expected an IP address and a port, such as \"127.0.0.1:9464\""));
+    };
+    if console.value && config.console_token.is_none() && !address.ip().is_loopback() {
+        let reason = "anyone who can reach `management.listen` could read and discard messages; set \
+                      `management.console_token`, or listen on 127.0.0.1";
+        return Err(invalid(&console.location, reason));
+    }
+    Ok(Some(Setting { value: address, location: location.clone() }))
 }
 
-fn listen_error(listen: &Setting<String>, reason: &str) -> ConfigError {
-    ConfigError::Invalid { location: listen.location.clone(), reason: reason.to_owned() }
+fn invalid(location: &Location, reason: &str) -> ConfigError {
+    ConfigError::Invalid { location: location.clone(), reason: reason.to_owned() }
 }

@@ -22,6 +22,7 @@ mod interceptor;
 mod observer;
 mod probe;
 mod registry;
+mod replay;
 mod report;
 mod restart;
 mod rules;

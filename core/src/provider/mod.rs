@@ -137,6 +137,12 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
+    /// Returns the number of messages in a queue or a named subscription, if the provider knows it without I/O.
+    #[doc(hidden)]
+    fn backlog(&self, _destination: &Destination, _subscription: Option<&str>) -> Option<u64> {
+        None
+    }
+
     /// Describes the broker to the test kit, which applies these rules and those of the other methods without connecting.
     /// Returns `None` for Corriere's own broker.
     #[doc(hidden)]

@@ -46,6 +46,9 @@ pub(crate) struct Arguments {
     /// Abort after this many seconds without progress. Should exceed the maximum e-mail retry delay of 30 s.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stall_timeout: u64,
+    /// Serve the console, and stay up after the last order. Needs `--features console`.
+    #[arg(long, value_name = "ADDRESS", num_args = 0..=1, default_missing_value = "127.0.0.1:9464")]
+    pub console: Option<String>,
     /// Print the summary as JSON.
     #[arg(long)]
     pub json: bool,

@@ -33,12 +33,9 @@ pub(crate) async fn run(app: &Application, input: Input, stall_timeout: Duration
     }
 }
 
-/// Stops the listeners gracefully and collects the final statistics.
+/// Collects the statistics, which are final if no listener is busy.
 pub(crate) async fn summary(app: &Application, elapsed: Duration) -> Result<Summary, RunError> {
     let mailer: Bean<Mailer> = app.bean("mailer")?;
-    for container in app.containers() {
-        container.stop().await;
-    }
     let PipelineStats { orders, emails } = PipelineStats::now(app)?;
     let seconds = elapsed.as_secs_f64();
     Ok(Summary {

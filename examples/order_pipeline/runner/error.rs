@@ -48,6 +48,8 @@ pub(crate) enum RunError {
     Outbox(Arc<OutboxError>),
     #[error(transparent)]
     Client(#[from] corriere::core::Error),
+    #[error("`--console` needs `cargo run --features console`")]
+    NoConsole,
     #[error("interrupted by {0}")]
     Interrupted(&'static str),
     #[error("the number of orders does not match the number of e-mails plus dead letters")]

@@ -10,6 +10,7 @@ mod remote;
 mod summary;
 
 use std::path::Path;
+use std::pin::pin;
 use std::time::Instant;
 
 use corriere::ApplicationBuilder;
@@ -27,6 +28,9 @@ use crate::mail::Mailer;
 
 /// Runs the pipeline and prints the summary, even if the run is interrupted.
 pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
+    if arguments.console.is_some() && !cfg!(feature = "console") {
+        return Err(RunError::NoConsole);
+    }
     if arguments.uses_sample() && !arguments.json && arguments.role != Role::Worker {
         eprintln!(
             "Processing the 320 sample orders. 20 of them are invalid on purpose: expect a warning for each as it \
@@ -35,7 +39,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     }
     let entries = input::read(&arguments.orders, &arguments.lines)?;
     let input = Input::new(&arguments.orders, entries, arguments.repeat);
-    let signal = termination_signal()?;
+    let mut signal = pin!(termination_signal()?);
     if let Some(url) = &arguments.url {
         return Box::pin(run_remote(arguments, url, &input, signal)).await;
     }
@@ -45,16 +49,28 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
     let started_at = Instant::now();
     let result = tokio::select! {
         result = embedded::run(&app, input, arguments.stall_timeout()) => result,
-        signal = signal => Err(RunError::Interrupted(signal)),
+        signal = &mut signal => Err(RunError::Interrupted(signal)),
     };
     if matches!(&result, Err(error) if error.is_resume_error()) {
         app.stop().await;
         return result;
     }
-    let summary = embedded::summary(&app, started_at.elapsed()).await;
+    let stays_up = arguments.console.is_some() && result.is_ok();
+    if !stays_up {
+        for container in app.containers() {
+            container.stop().await;
+        }
+    }
+    let summary = embedded::summary(&app, started_at.elapsed()).await.and_then(|summary| {
+        summary.print(arguments.json, &data).map_err(RunError::Print)?;
+        Ok(summary)
+    });
+    if stays_up && summary.is_ok() {
+        announce_console(&app);
+        signal.await;
+    }
     app.stop().await;
     let summary = summary?;
-    summary.print(arguments.json, &data).map_err(RunError::Print)?;
     result?;
     if summary.is_balanced() { Ok(()) } else { Err(RunError::Unbalanced) }
 }
@@ -64,7 +80,7 @@ async fn run_remote(
     arguments: &Arguments,
     url: &str,
     input: &Input,
-    signal: impl Future<Output = &'static str>,
+    mut signal: impl Future<Output = &'static str> + Unpin,
 ) -> Result<(), RunError> {
     let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
     let app = match arguments.role {
@@ -76,19 +92,35 @@ async fn run_remote(
     let is_worker = arguments.role == Role::Worker;
     if is_worker {
         eprintln!("Processing orders until Ctrl-C or SIGTERM.");
+        announce_console(&app);
     }
     let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
     let result = tokio::select! {
         result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
         error = mailer.failed() => Err(RunError::Outbox(error)),
-        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
+        signal = &mut signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
     };
-    app.stop().await;
+    let mut printed = Ok(());
     if !is_worker {
-        summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print)?;
+        printed = summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print);
+        if arguments.console.is_some() && result.is_ok() {
+            announce_console(&app);
+            signal.await;
+        }
     }
-    result
+    app.stop().await;
+    printed.and(result)
 }
+
+#[cfg(feature = "console")]
+fn announce_console(app: &Application) {
+    if let Some(url) = app.management_url() {
+        eprintln!("\nThe console is at {url}/console until you press Ctrl-C.");
+    }
+}
+
+#[cfg(not(feature = "console"))]
+fn announce_console(_: &Application) {}
 
 /// Loads the configuration file `name`. Command-line options override the file.
 fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
@@ -98,6 +130,9 @@ fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, 
     }
     if let Some(outbox) = &arguments.outbox {
         app = app.set("beans.mailer.outbox", path_value("outbox", outbox)?);
+    }
+    if let Some(address) = &arguments.console {
+        app = app.set("management.console", true).set("management.listen", escape_placeholders(address));
     }
     if let Some(url) = &arguments.smtp {
         app = app.set("beans.mailer.url", escape_placeholders(url));

@@ -23,7 +23,6 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("DELETE subscriptions/a/b", "", 404, "subscription `b`"),
     ("DELETE connections/first", "", 400, "first"),
     ("DELETE connections/999", "", 404, "999"),
-    ("POST listeners/none/pause", "", 404, "listener `none`"),
     ("GET queues/work/messages?limit=0", "", 400, "from 1 to 1000"),
     ("GET queues/work/messages?selektor=a", "", 400, "unknown field `selektor`"),
     ("GET queues/work/messages?cursor=0-18446744073709551615-9", "", 400, "invalid `cursor`"),

@@ -1,4 +1,4 @@
-//! Tests the admin API's diagnosis of stalled queues, its connection and listener endpoints, and its OpenAPI
+//! Tests the admin API's diagnosis of stalled queues, its connection endpoints, and its OpenAPI
 //! document.
 
 use corriere::prelude::*;
@@ -120,13 +120,13 @@ async fn worker(_message: Message) {}
 async fn listener_keeps_working_after_the_admin_api_closes_its_connection() {
     let app = admin_application("").listeners([worker::DEF]).start().await.unwrap();
     let client = AdminClient::new(&app);
-    client.ok("POST listeners/worker/pause", "");
-    assert_eq!(client.get("listeners")[0]["state"], "paused");
+    let listener = app.container("worker").unwrap();
+    listener.pause().unwrap();
     assert_eq!(client.get("/ready")["ok"], true);
-    client.ok("POST listeners/worker/resume", "");
+    listener.resume().unwrap();
     client.ok(&format!("DELETE connections/{}", client.get("connections")[0]["id"]), "");
     client.send("queues/work", 1);
-    wait_until("the message is handled", || client.get("listeners")[0]["handled"] == 1).await;
+    wait_until("the message is handled", || listener.status().handled == 1).await;
 
     app.broker().unwrap().stop();
     wait_until("the readiness check fails", || client.call("GET /ready", "").0 == 503).await;

@@ -92,7 +92,6 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("DELETE subscriptions/c/s", "", ""),
         ("DELETE queues/SECRET", "", ""),
         ("GET history", "", "monitor"),
-        ("GET listeners", "", "monitor"),
         ("GET members", "", "monitor"),
         ("GET transactions", "", "monitor"),
         ("POST transactions/x/commit", "", ""),
@@ -101,7 +100,6 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("GET mqtt/filters", "", "monitor"),
         ("GET mqtt/retained", "", "monitor"),
         ("DELETE connections/999", "", ""),
-        ("POST listeners/any/pause", "", ""),
     ] {
         for (name, client) in [("user", &user), ("guest", &guest), ("monitor", &monitor)] {
             let (status, text) = client.call(line, body);

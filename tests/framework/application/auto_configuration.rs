@@ -73,6 +73,7 @@ async fn setting_whose_crate_is_missing_fails_startup_with_the_line_for_the_mani
         ("broker.store.url", "sqlite:broker.db", "sqlite"),
         ("broker.admin", "127.0.0.1:0", "admin"),
         ("management.listen", "127.0.0.1:0", "prometheus"),
+        ("management.console", "true", "console"),
     ] {
         let error =
             Application::builder().listeners([]).set(key, value).start().await.unwrap_err().to_string();

@@ -67,7 +67,7 @@ fn outbox_feeds_a_broker_in_memory_only_on_request() {
         ("broker = { persistent = false, data_directory = 'unused' }", Some("a broker without")),
         ("data_sources.a.queue_schema = 'jobs'", Some("the queues are in a data source only if")),
         ("broker.persistent = false", None),
-        ("broker.name = 'console'\nconnection_factories.default.url = 'tcp://127.0.0.1:1'", None),
+        ("broker.name = 'unused'\nconnection_factories.default.url = 'tcp://127.0.0.1:1'", None),
     ] {
         let error =
             application_builder(&format!("{ONE}{config}")).check().err().map(|error| error.to_string());

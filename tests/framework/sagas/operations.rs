@@ -1,10 +1,10 @@
-//! The admin API, the default database, the retention of instances and the AsyncAPI document.
+//! The console, the default database, the retention of instances and the AsyncAPI document.
 
 use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere_sql::saga::SagaStore;
-use corriere_tests::admin_client::{AdminClient, admin_application};
+use corriere_tests::admin_client::{AdminClient, admin_application, with_console};
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use serde_json::{Value, json};
 use sqlx::{AnyPool, Executor, Postgres};
@@ -20,8 +20,9 @@ fn outcomes(instance: &Value) -> Vec<&str> {
 pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
     let builder = admin_application("persistent = false\n[broker.redelivery]\ninitial_delay = '1ms'")
         .set("data_sources.db.url", url);
-    let app = builder.listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
-    let (client, template) = (AdminClient::new(&app), app.template().unwrap());
+    let app = with_console(builder).listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
+    let (client, broker) = (AdminClient::console(&app), AdminClient::new(&app));
+    let template = app.template().unwrap();
     let instance = |key: &str| client.call(&format!("GET sagas/tally/instance?key={key}"), "");
     let wait_for = async |key: &str, expected: &[&str]| {
         let read = || serde_json::from_str::<Value>(&instance(key).1).unwrap();
@@ -38,7 +39,7 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
 
     // The table is missing, so the message ends in the dead-letter queue.
     template.convert_and_send_to(ENTRIES, &action("..", Action::Write)).await.unwrap();
-    wait_until("the message is dead", || client.get("overview")["dead_letters"] == 1).await;
+    wait_until("the message is dead", || broker.get("overview")["dead_letters"] == 1).await;
     let failing = wait_for("..", &["started", "failed"]).await;
     assert!(failing["history"][1]["detail"].as_str().unwrap().contains("effects"), "{failing}");
     let counts = client.get("sagas");
@@ -56,7 +57,7 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
     app.bean::<AnyPool>("db").unwrap().execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
     client.ok("POST sagas/tally/retry", r#"{"key": ".."}"#);
     wait_for("..", &["started", "failed", "retried", "handled"]).await;
-    client.ok("POST queues/DLQ.entries/retry", "{}");
+    broker.ok("POST queues/DLQ.entries/retry", "{}");
     wait_until("the dead letter is skipped", || app.container("tally_added").unwrap().status().handled == 2)
         .await;
     let retried = wait_for("..", &["started", "failed", "retried", "handled"]).await;
@@ -122,23 +123,21 @@ pub(super) async fn only_large_counts_are_reused(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn monitors_list_instances_but_only_admins_read_or_change_them() {
+async fn flow_shows_a_saga_as_one_node_without_its_private_queues() {
     let directory = tempfile::tempdir().unwrap();
-    let users = "[broker.users]\nwatcher = { password = 'secret', groups = ['monitors'] }\nguest = { password = 'secret' }";
     let builder =
-        admin_application(users).data_directory(directory.path()).set("broker.store.max_file_length", "1MiB");
-    let app = builder.listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
+        admin_application("").data_directory(directory.path()).set("broker.store.max_file_length", "1MiB");
+    let app = with_console(builder).listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
     assert!(directory.path().join("sagas.db").exists(), "the default database is in the data directory");
-    for (line, expected) in [
-        ("GET sagas", [200, 403]),
-        ("GET sagas/tally/instances", [200, 403]),
-        ("GET sagas/tally/instance?key=a", [403, 403]),
-        ("POST sagas/tally/retry", [403, 403]),
-        ("POST sagas/tally/abort", [403, 403]),
-    ] {
-        let status = |user| AdminClient::new(&app).as_user(user, "secret").call(line, r#"{"key": "a"}"#).0;
-        assert_eq!(["watcher", "guest"].map(status), expected, "{line}");
-    }
+    let flow = AdminClient::console(&app).get("flow");
+    let nodes = flow["nodes"].as_array().unwrap();
+    let names = |kind: &str| -> Vec<_> {
+        nodes.iter().filter(|it| it["kind"] == kind).map(|it| it["name"].as_str().unwrap()).collect()
+    };
+    assert_eq!((names("saga"), names("listener")), (vec!["tally"], vec![]));
+    let queues = names("queue");
+    assert!(["openings", "entries", "totals"].iter().all(|name| queues.contains(name)), "{queues:?}");
+    assert!(!queues.contains(&"saga.tally.alarm"), "{queues:?}");
     app.stop().await;
 }
 

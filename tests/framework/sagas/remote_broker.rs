@@ -12,7 +12,7 @@ use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere_core::Clock;
 use corriere_sql::saga::SagaStore;
-use corriere_tests::admin_client::{AdminClient, admin_application};
+use corriere_tests::admin_client::{AdminClient, with_console};
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
 use corriere_tests::fault_proxy::FaultProxy;
@@ -52,15 +52,13 @@ async fn wait_for_history(app: &Application, key: &str, expected: &[&str]) {
 async fn console_lists_retries_and_aborts_instances() {
     let directory = tempfile::tempdir().unwrap();
     let broker = start_broker("saga-console", directory.path()).await;
-    let builder =
-        admin_application("[broker.users]\noperator = { password = 'secret', groups = ['admins'] }")
-            .url(broker.listen_urls().remove(0))
-            .set("data_sources.db.url", database_url(directory.path()));
+    let builder = with_console(Application::builder())
+        .url(broker.listen_urls().remove(0))
+        .set("data_sources.db.url", database_url(directory.path()));
     let app = builder.listeners(Tally::DEFS).bean(Fault(AtomicBool::new(true))).start().await.unwrap();
-    assert!(app.listen_urls().is_empty());
-    assert_eq!(AdminClient::new(&app).call("GET sagas", "").0, 401);
-    let client = AdminClient::new(&app).as_user("operator", "secret");
-    assert_eq!(client.get("overview")["sagas"], 1, "the console shows its saga pages");
+    assert!(app.broker().is_err(), "the console needs no embedded broker");
+    let client = AdminClient::console(&app);
+    assert_eq!(client.get("overview")["saga_types"][0]["name"], "tally");
 
     broker.template().unwrap().convert_and_send_to(OPENINGS, &entry("a", 1)).await.unwrap();
     wait_for_history(&app, "a", &["failed"]).await;

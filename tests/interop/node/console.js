@@ -1,4 +1,4 @@
-// Drives the web console of an application in `../console.rs`. Usage: node console.js URL broker|sagas|cluster
+// Drives the broker's console of an application in `../console.rs`. Usage: node console.js URL broker|cluster
 //
 // If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
 // then saves a screenshot of every page.
@@ -111,11 +111,6 @@ async function visitEveryPage() {
   await click("Close");
   await click("Close connection");
   await see("The connection is closed.");
-  await open("Listeners");
-  await click("Pause", row("send_email"));
-  await check("listeners", "Resume");
-  await click("Resume");
-  await see("running", row("send_email"));
 }
 
 async function retryDeadLetters() {
@@ -238,42 +233,6 @@ async function changeAppearance() {
   await check("narrow", "Needs attention");
 }
 
-async function seedFailingSaga() {
-  const body = { messages: [{ body: { text: "{}" }, properties: { parcel: attack } }] };
-  await api("queues/parcels/messages", body);
-  await waitForCounts("parcels", (it) => it.acknowledged === 1);
-  await api("queues/deliveries/messages", body);
-  await waitForCounts("DLQ.deliveries", (it) => it.pending === 1);
-  // The list of sagas does not refresh itself, so the failure must be stored before the page opens.
-  for (let attempt = 0; attempt < 600; attempt++) {
-    if ((await api("sagas")).some((it) => it.status === "failing")) return;
-    await sleep(100);
-  }
-  assert.fail("the instance is not failing");
-}
-
-async function retryAndAbortSaga() {
-  await open("Sagas");
-  await see("Packed", row("failing"));
-  await follow("parcel");
-  await see("The oldest failing instances");
-  await isInert(page.getByRole("table"));
-  await follow(attack);
-  await see("Packed", row("started"));
-  await see("nobody is at home", row("failed"));
-  await isInert(page.getByRole("heading", { level: 1 }));
-
-  await click("Retry");
-  await isInert(dialog());
-  await click("Retry instance");
-  await see(/^Delivered$/, row("handled"));
-  assert.equal(await page.locator("pre").textContent(), '"Delivered"');
-  await click("Abort");
-  await click("Abort instance");
-  await row("aborted").waitFor();
-  assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
-}
-
 async function inspectMembers() {
   await open("Cluster");
   await see(/^Leader$/, row("mq1.example"));
@@ -284,7 +243,6 @@ async function inspectMembers() {
 
 const SCENARIOS = {
   broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, inspectMqtt, changeAppearance],
-  sagas: [seedFailingSaga, signIn, retryAndAbortSaga],
   cluster: [signIn, inspectMembers],
 };
 

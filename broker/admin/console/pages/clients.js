@@ -1,10 +1,11 @@
-// The pages for connections, producers, consumers and the application's listeners.
+// The pages for connections, producers, consumers and quotas.
 
-import { get, path, request } from "../api.js";
-import { h, patch } from "../dom.js";
-import { dateTime, number, rate } from "../format.js";
-import { actionColumn, column, liveTable, numberColumn, table } from "../table.js";
-import { announceChange, ask, badge, button, card, code, destinationLink, empty, heading, link, toast } from "../widgets.js";
+import { get, path, request } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { dateTime, number, rate } from "../shared/format.js";
+import { actionColumn, column, liveTable, numberColumn, table } from "../shared/table.js";
+import { ask, badge, button, card, code, empty, heading, link, toast } from "../shared/widgets.js";
+import { destinationLink } from "../states.js";
 
 export const connectionLink = (id) => link(`#${id}`, "connections", id);
 
@@ -44,18 +45,6 @@ const CONNECTION_COLUMNS = [
   actionColumn((it) => button("Close", () => closeConnection(it.id), "caution")),
 ];
 
-const LISTENER_COLUMNS = [
-  column("Listener", (it) => it.id),
-  column("Destination", (it) => it.destination, (it) => destinationLink(it.destination)),
-  column("State", (it) => it.state, (it) => badge(it.state, `capitalized.${it.state === "running" ? "success" : "warning"}`)),
-  column("Problem", (it) => it.problem),
-  numberColumn("Workers", (it) => it.workers),
-  numberColumn("Busy", (it) => it.busy),
-  numberColumn("Handled", (it) => it.handled),
-  numberColumn("Failed", (it) => it.failed),
-  actionColumn(listenerButton),
-];
-
 const QUOTA_COLUMNS = [
   column("User", (it) => it.user),
   column("Quota", (it) => it.resource, (it) => code(it.resource)),
@@ -72,12 +61,6 @@ function closeConnection(id) {
     style: "destructive",
     submit: () => request("DELETE", path("connections", id)).then(() => toast(`Closed connection #${id}.`)),
   });
-}
-
-function listenerButton({ id, state }) {
-  const post = (action) => () => request("POST", path("listeners", id, action)).then(announceChange);
-  if (state === "stopped" || state === "stopping") return null;
-  return state === "paused" ? button("Resume", post("resume"), "primary") : button("Pause", post("pause"));
 }
 
 export const producerTable = () => liveTable("Producers", PRODUCER_COLUMNS, "No producers.");
@@ -100,9 +83,6 @@ export const connectionListPage = () =>
 
 export const quotaListPage = () =>
   listPage("Quotas", "What each user holds, and the limits from [broker.quotas]. A broker without users lists nothing.", QUOTA_COLUMNS);
-
-export const listenerListPage = () =>
-  listPage("Listeners", "A paused listener finishes its current messages and receives no new messages.", LISTENER_COLUMNS);
 
 export function connectionPage({ names: [id] }) {
   const [summary, producers, consumers] = [h("div"), producerTable(), consumerTable("Consumers")];

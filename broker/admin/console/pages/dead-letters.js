@@ -1,12 +1,13 @@
 // Dead letters, grouped by queue and failure cause.
 
 import { purge, retry } from "../actions.js";
-import { get, path } from "../api.js";
-import { h, patch } from "../dom.js";
-import { dateTime, number, plural } from "../format.js";
+import { get, path } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { dateTime, number, plural } from "../shared/format.js";
 import { messageBrowser } from "../messages.js";
-import { actionColumn, column, numberColumn, table } from "../table.js";
-import { badge, button, card, destinationLink, empty, heading, link, notice } from "../widgets.js";
+import { actionColumn, column, numberColumn, table } from "../shared/table.js";
+import { badge, button, card, empty, heading, link, notice } from "../shared/widgets.js";
+import { destinationLink } from "../states.js";
 
 const MAX_QUEUES = 20;
 const MAX_GROUPS = 50;

@@ -1,13 +1,14 @@
 // The list and detail pages of queues and topics. `kind` is "queue" or "topic".
 
 import { remove, send } from "../actions.js";
-import { get, path, request } from "../api.js";
+import { get, path, request } from "../shared/api.js";
 import { historyCharts } from "../charts.js";
-import { h, patch } from "../dom.js";
-import { bytes, duration, number, plural, rate } from "../format.js";
+import { h, patch } from "../shared/dom.js";
+import { bytes, duration, number, plural, rate } from "../shared/format.js";
 import { messageBrowser } from "../messages.js";
-import { column, liveTable, numberColumn } from "../table.js";
-import { STALL_LABELS, announceChange, ask, badge, button, field, heading, link, notice, stateBadges, tile } from "../widgets.js";
+import { column, liveTable, numberColumn } from "../shared/table.js";
+import { announceChange, ask, badge, button, field, heading, link, notice, tile } from "../shared/widgets.js";
+import { STALL_LABELS, stateBadges } from "../states.js";
 import { consumerTable, producerTable } from "./clients.js";
 import { subscriptionTable } from "./subscriptions.js";
 
@@ -68,13 +69,13 @@ function summary({ counts, rates, memory_used, blocked_sends, oldest_message_age
   ];
 }
 
-export function destinationPage(kind, { names: [name], signal, isMonitor }) {
+export function destinationPage(kind, { names: [name], signal, overview }) {
   const source = path(`${kind}s`, name);
   const [state, stalls, tiles] = [h("span"), h("div"), h("div.tiles")];
   const [charts, consumers] = [historyCharts(signal), consumerTable("Consumers")];
   const browser = kind === "queue" ? messageBrowser(source, name) : null;
   const subscriptions = kind === "topic" ? subscriptionTable("Durable subscriptions") : null;
-  const producers = isMonitor ? producerTable() : null;
+  const producers = overview.is_monitor ? producerTable() : null;
   let isPaused = false;
   const pause = button("Pause queue", async () => {
     await request("POST", `${source}/${isPaused ? "resume" : "pause"}`);

@@ -1,9 +1,9 @@
 // The members of a replicated cluster.
 
-import { get } from "../api.js";
-import { dateTime } from "../format.js";
-import { column, liveTable } from "../table.js";
-import { badge, heading } from "../widgets.js";
+import { get } from "../shared/api.js";
+import { dateTime } from "../shared/format.js";
+import { column, liveTable } from "../shared/table.js";
+import { badge, heading } from "../shared/widgets.js";
 
 const ROLES = { leader: "Leader", follower: "Follower", learner: "Learner" };
 

@@ -1,10 +1,10 @@
 // The filters of MQTT sessions, and the retained messages.
 
-import { get } from "../api.js";
-import { h, patch } from "../dom.js";
-import { bytes, dateTime } from "../format.js";
-import { column, liveTable, numberColumn } from "../table.js";
-import { announceChange, badge, button, code, heading, notice } from "../widgets.js";
+import { get } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { bytes, dateTime } from "../shared/format.js";
+import { column, liveTable, numberColumn } from "../shared/table.js";
+import { announceChange, badge, button, code, heading, notice } from "../shared/widgets.js";
 import { connectionLink } from "./clients.js";
 
 /** The length at which the broker cuts a list. */

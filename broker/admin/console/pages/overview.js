@@ -1,11 +1,12 @@
 // The start page.
 
-import { get } from "../api.js";
+import { get } from "../shared/api.js";
 import { historyCharts } from "../charts.js";
-import { h, patch } from "../dom.js";
-import { bytes, duration, number, plural, rate } from "../format.js";
-import { column, numberColumn, table } from "../table.js";
-import { card, destinationLink, empty, heading, link, stateBadges, tile } from "../widgets.js";
+import { h, patch } from "../shared/dom.js";
+import { bytes, duration, number, plural, rate } from "../shared/format.js";
+import { column, numberColumn, table } from "../shared/table.js";
+import { card, empty, heading, link, tile } from "../shared/widgets.js";
+import { destinationLink, stateBadges } from "../states.js";
 
 const MAX_ROWS = 8;
 const NAME = column("Destination", (it) => destinationLink(it.destination));
@@ -46,9 +47,9 @@ function summary({ pending, in_flight, rates, dead_letters, connections, consume
   ].filter(Boolean);
 }
 
-export function overviewPage({ signal, isMonitor }) {
+export function overviewPage({ signal, overview: { is_monitor } }) {
   const [subtitle, tiles, rankings] = [h("span"), h("div.tiles"), h("div.columns")];
-  const charts = isMonitor ? historyCharts(signal) : null;
+  const charts = is_monitor ? historyCharts(signal) : null;
   const list = async (kind) => (await get(`${kind}s`)).map((it) => ({ ...it, destination: `${kind}://${it.name}` }));
   const urgency = (it) => it.stalls.length + (it.stalls.length > 0 || it.dead_letter_queue ? it.counts.pending : 0);
   const traffic = (it) => it.rates.enqueued + it.rates.acknowledged;

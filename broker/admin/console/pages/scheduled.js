@@ -1,9 +1,9 @@
 // The list and detail pages of scheduled messages.
 
-import { get, path } from "../api.js";
+import { get, path } from "../shared/api.js";
 import { messageBrowser } from "../messages.js";
-import { column, liveTable, numberColumn } from "../table.js";
-import { heading, link } from "../widgets.js";
+import { column, liveTable, numberColumn } from "../shared/table.js";
+import { heading, link } from "../shared/widgets.js";
 
 const COLUMNS = [
   column("Destination", (it) => it.destination, (it) => link(it.destination, "scheduled", it.destination)),

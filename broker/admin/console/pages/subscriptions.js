@@ -1,11 +1,11 @@
 // The list and detail pages of durable subscriptions.
 
 import { remove } from "../actions.js";
-import { get, path } from "../api.js";
-import { h, patch } from "../dom.js";
+import { get, path } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
 import { messageBrowser } from "../messages.js";
-import { column, liveTable, numberColumn, table } from "../table.js";
-import { badge, button, card, code, heading, link } from "../widgets.js";
+import { column, liveTable, numberColumn, table } from "../shared/table.js";
+import { badge, button, card, code, heading, link } from "../shared/widgets.js";
 
 const state = (it) => (it.active ? "Active" : "Offline");
 const COLUMNS = [

@@ -1,10 +1,10 @@
 // The list of in-doubt XA transactions.
 
-import { get, path, request } from "../api.js";
-import { h } from "../dom.js";
-import { duration } from "../format.js";
-import { column, liveTable, numberColumn } from "../table.js";
-import { ask, badge, button, heading, toast } from "../widgets.js";
+import { get, path, request } from "../shared/api.js";
+import { h } from "../shared/dom.js";
+import { duration } from "../shared/format.js";
+import { column, liveTable, numberColumn } from "../shared/table.js";
+import { ask, badge, button, heading, toast } from "../shared/widgets.js";
 
 const STATES = { prepared: "Prepared", heuristic_commit: "Committed by operator", heuristic_rollback: "Rolled back by operator" };
 const RISK = "If the transaction manager has decided differently, the broker and the other resources become inconsistent.";

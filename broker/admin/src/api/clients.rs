@@ -1,4 +1,4 @@
-//! API endpoints for connections, producers, consumers and the application's listeners.
+//! API endpoints for connections, producers and consumers.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use corriere_core::Destination;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, Query};
-use crate::model::{ConnectionInfo, ConsumerInfo, DestinationQuery, ListenerInfo, ProducerInfo};
+use crate::model::{ConnectionInfo, ConsumerInfo, DestinationQuery, ProducerInfo};
 
 const MAX_PRODUCERS: usize = 1_000;
 
@@ -112,36 +112,4 @@ pub(super) async fn list_consumers(
         dispatched: it.dispatched,
     });
     Ok(Json(consumers.collect()))
-}
-
-/// Lists the listeners of the application that embeds the broker.
-#[utoipa::path(
-    get, path = "/listeners", tag = "listeners",
-    responses((status = 200, body = Vec<ListenerInfo>)),
-)]
-pub(super) async fn list_listeners(caller: Caller) -> ApiResult<Json<Vec<ListenerInfo>>> {
-    caller.require_monitor()?;
-    Ok(Json(caller.listeners()))
-}
-
-/// Pauses a listener. Handler calls that are in progress run to completion.
-#[utoipa::path(post, path = "/listeners/{id}/pause", tag = "listeners", responses((status = 204)))]
-pub(super) async fn pause_listener(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
-    set_paused(&caller, &id, true)
-}
-
-/// Resumes a paused listener.
-#[utoipa::path(post, path = "/listeners/{id}/resume", tag = "listeners", responses((status = 204)))]
-pub(super) async fn resume_listener(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
-    set_paused(&caller, &id, false)
-}
-
-fn set_paused(caller: &Caller, id: &str, is_paused: bool) -> ApiResult<StatusCode> {
-    caller.require_admin()?;
-    let application =
-        caller.context.application.as_ref().filter(|_| caller.listeners().iter().any(|it| it.id == id));
-    let application =
-        application.ok_or_else(|| ApiError::not_found(format!("listener `{id}` does not exist")))?;
-    application.set_paused(id, is_paused).map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
-    Ok(StatusCode::NO_CONTENT)
 }

@@ -16,7 +16,6 @@ mod monitoring;
 mod mqtt;
 mod operations;
 mod quotas;
-mod sagas;
 mod schedules;
 mod transactions;
 
@@ -79,14 +78,6 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(mqtt::list_filters))
         .routes(routes!(mqtt::list_retained))
         .routes(routes!(quotas::list_quotas))
-        .routes(routes!(clients::list_listeners))
-        .routes(routes!(clients::pause_listener))
-        .routes(routes!(clients::resume_listener))
-        .routes(routes!(sagas::count_sagas))
-        .routes(routes!(sagas::list_saga_instances))
-        .routes(routes!(sagas::get_saga_instance))
-        .routes(routes!(sagas::retry_saga_instance))
-        .routes(routes!(sagas::abort_saga_instance))
         .routes(routes!(transactions::list_transactions))
         .routes(routes!(transactions::commit_transaction))
         .routes(routes!(transactions::roll_back_transaction))

@@ -47,13 +47,10 @@ fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
 /// Returns a summary of the broker.
 #[utoipa::path(get, path = "/overview", tag = "monitoring", responses((status = 200, body = Overview)))]
 pub(super) async fn overview(caller: Caller) -> Json<Overview> {
-    let (context, status, listeners) = (&caller.context, caller.status(), caller.listeners());
+    let (context, status) = (&caller.context, caller.status());
     let storage = context.disk.read(&status).await;
     let mut problems = Vec::from_iter(context.broker.failed().now_or_never().map(|error| error.to_string()));
     problems.extend(status.store_full.map(|reason| format!("the store is full: {reason}")));
-    problems.extend(
-        listeners.iter().filter_map(|it| Some(format!("listener `{}`: {}", it.id, it.problem.as_ref()?))),
-    );
     let members = caller.members();
     for member in members.iter().filter(|it| !it.is_up) {
         problems.push(format!("member `{}` of the cluster does not respond", member.name));
@@ -72,9 +69,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         subscriptions: caller.subscriptions().len(),
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,
-        listeners: listeners.len(),
         members: members.len(),
-        sagas: caller.sagas().len(),
         ..Overview::default()
     };
     if overview.is_monitor {

@@ -5,18 +5,13 @@
 
 mod backup;
 mod cluster;
-mod message;
 mod operations;
-mod saga;
 mod status;
 mod transaction;
-mod value;
 
 pub use backup::*;
 pub use cluster::*;
-pub use message::*;
+pub use corriere_json::{BodyData, InvalidMessage, MessageData, TypedValue};
 pub use operations::*;
-pub use saga::*;
 pub use status::*;
 pub use transaction::*;
-pub use value::*;

@@ -49,14 +49,9 @@ pub struct Overview {
     pub connections: usize,
     /// The number of consumers.
     pub consumers: usize,
-    /// The number of listeners in the application.
-    pub listeners: usize,
     /// The number of members of the cluster, or 0 if the broker is not replicated.
     #[serde(default)]
     pub members: usize,
-    /// The number of saga types in the application.
-    #[serde(default)]
-    pub sagas: usize,
     /// The number of messages in all destinations, including dead letters.
     pub pending: u64,
     /// The number of pending messages that have been dispatched to a consumer.
@@ -396,28 +391,6 @@ pub struct ConsumerInfo {
     pub unacknowledged: u64,
     /// The number of messages that have been dispatched since the consumer was opened.
     pub dispatched: u64,
-}
-
-/// A listener of the application that embeds the broker.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct ListenerInfo {
-    /// The listener id.
-    pub id: String,
-    /// The destination from which the listener consumes, such as `queue://orders`.
-    pub destination: String,
-    /// The state of the listener container, such as `running`, `paused` or `stopped`.
-    pub state: String,
-    /// The number of concurrent workers in the listener container.
-    pub workers: usize,
-    /// The number of handler calls in progress.
-    pub busy: usize,
-    /// The number of messages that the handler processed successfully.
-    pub handled: u64,
-    /// The number of deliveries that failed.
-    pub failed: u64,
-    /// The reason why the listener cannot process messages, if any.
-    pub problem: Option<String>,
 }
 
 /// The result of a health or readiness check.

@@ -1,0 +1,51 @@
+// The sections and the sign-in of the service's console.
+
+import { deadLetterListPage, deadLetterPage } from "./pages/dead-letters.js";
+import { flowPage } from "./pages/flow.js";
+import { jobListPage } from "./pages/jobs.js";
+import { listenerListPage, listenerPage } from "./pages/listeners.js";
+import { outboxPage } from "./pages/outbox.js";
+import { sagaListPage, sagaPage } from "./pages/sagas.js";
+import { session, sum } from "./parts.js";
+import { server } from "./shared/api.js";
+import { h } from "./shared/dom.js";
+import { duration } from "./shared/format.js";
+import { showSignIn, startConsole } from "./shared/shell.js";
+import { field } from "./shared/widgets.js";
+import { showTasks } from "./tasks.js";
+
+const failing = (items) => sum(items, (it) => it.failing);
+
+server.name = "service";
+
+startConsole({
+  sections: [
+    { id: "", title: "Flow", list: flowPage },
+    { id: "listeners", title: "Listeners", list: listenerListPage, detail: listenerPage },
+    { id: "dead-letters", title: "Dead letters", list: deadLetterListPage, detail: deadLetterPage, alarms: (it) => it.dead_letters.count },
+    { id: "jobs", title: "Jobs", list: jobListPage, alarms: (it) => it.failing_jobs },
+    { id: "sagas", title: "Sagas", list: sagaListPage, detail: sagaPage, alarms: (it) => failing(it.saga_types) },
+    { id: "outbox", title: "Outbox", list: outboxPage, alarms: (it) => failing(it.outboxes) },
+  ],
+  name: (overview) => overview.service,
+  onOverview(overview) {
+    Object.assign(session, { isReadOnly: overview.read_only, instance: overview.instance, skew: overview.now - Date.now() });
+    showTasks(overview.tasks);
+  },
+  identity: ({ service, instance, uptime_seconds, operator, has_token, read_only, version }) => [
+    h("div.service", service),
+    h("div", instance),
+    h("div", `Up ${duration(uptime_seconds)}`),
+    h("div", `Corriere ${version}`),
+    operator && h("div", `Signed in as ${operator}`),
+    read_only && h("div.read-only", "Read-only"),
+    has_token && h("div", h("button", { onclick: showSignIn }, "Sign out")),
+  ],
+  signInFields: () => [
+    h("p.muted", "Enter the value of ", h("code", "management.console_token"), "."),
+    field("Token", "token", { required: true, type: "password", pattern: "\\s*[!-~]+\\s*", autocomplete: "current-password" }),
+  ],
+  authorization: ({ token }) => `Bearer ${token.trim()}`,
+  // The application's own login can also answer with status 401, and a token would not satisfy it.
+  canSignIn: (response) => response.headers.get("WWW-Authenticate")?.includes("Corriere console") === true,
+});

@@ -1,0 +1,185 @@
+// The dead letters, grouped by listener and cause. The groups are counts that the service caches, so the timer refreshes
+// them. Letters are read only on request.
+
+import { action, allInstances, amount, blank, errorText, listenerLink, relativeTime, sentence, sum } from "../parts.js";
+import { exchange, get, path, request, withQuery } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { dateTime, plural } from "../shared/format.js";
+import { askForEdit, showMessage } from "../shared/message.js";
+import { actionColumn, column, pager, table } from "../shared/table.js";
+import { announceChange, ask, badge, button, card, closeDialogs, empty, field, heading, link, notice } from "../shared/widgets.js";
+import { track } from "../tasks.js";
+
+const url = (listener, operation) => path("dead-letters", listener, operation);
+const letters = (it) => `${amount(it)} dead ${it.count === 1 ? "letter" : "letters"}`;
+
+/** Returns the groups of a summary. A broker that cannot list the letters has one group without a cause. */
+export function causesOf({ listener, access, count, is_complete, groups = [] }) {
+  if (access === "ordered" && count > 0) return [{ listener, count, is_complete }];
+  return groups.map((group) => ({ ...group, listener, is_complete }));
+}
+
+export function causeLink({ listener, cause }) {
+  return cause == null ? link("Causes unknown", "dead-letters") : link(errorText(cause), "dead-letters", listener, cause);
+}
+
+/** Asks before an action on all letters of a listener, or on those with one cause. `size` is their count, if it is known. */
+function confirmBulk(operation, listener, cause, size) {
+  const subject = h("strong", size ? letters(size) : "the dead letters");
+  const isRetry = operation === "retry";
+  const text = isRetry
+    ? ["The listener ", h("code", listener), " handles ", subject, " again, in this process. A letter that fails again stays."]
+    : ["This deletes ", subject, " of ", h("code", listener), " for all instances. It cannot be undone."];
+  ask({
+    title: isRetry ? "Retry dead letters" : "Discard dead letters",
+    content: [
+      h("p", text),
+      cause != null && notice("danger", "Cause", cause),
+      field("Limit to the oldest (optional)", "limit", { type: "number", min: 1, placeholder: "No limit" }),
+    ],
+    confirm: isRetry ? "Retry letters" : "Discard permanently",
+    style: isRetry ? "primary" : "destructive",
+    async submit({ limit }) {
+      track(await request("POST", url(listener, operation), { ...(cause == null ? { all: true } : { cause }), limit: Number(limit) || null }));
+    },
+  });
+}
+
+function bulkButtons(listener, cause, size, suffix = "", style) {
+  return [
+    action(`Retry${suffix}`, () => confirmBulk("retry", listener, cause, size), style),
+    action(`Discard${suffix}`, () => confirmBulk("discard", listener, cause, size), "caution"),
+  ];
+}
+
+function listenerCard(summary) {
+  const { listener, access, count, is_complete, advice, queues, is_collected } = summary;
+  const groups = causesOf(summary);
+  const unlisted = count - sum(groups, (it) => it.count);
+  const columns = [
+    { ...column("Cause", causeLink), style: "fill" },
+    { ...column("Letters", (it) => h("span.share", h("progress", { value: it.count, max: groups[0].count, "aria-hidden": "true" }), h("span", amount(it)))), style: "number" },
+    column("Last failure", (it) => relativeTime(it.last_failed_at)),
+    actionColumn((it) => bulkButtons(listener, it.cause, it)),
+  ];
+  const place = is_collected ? "collected in the database" : queues.map((it) => it.replace(/^queue:\/\//, "")).join(", ");
+  const title = [listenerLink(listener), " ", badge(letters(summary), "danger"), h("span.aside", place)];
+  const tools = h("div.actions", access === "full" && link("Browse", "dead-letters", listener), bulkButtons(listener, null, summary, " all"));
+  return card(
+    title,
+    tools,
+    access === "full" && table(columns, groups),
+    access === "ordered" && notice("neutral", "Causes unknown", sentence(advice)),
+    unlisted > 0 && h("footer", `Rarer causes account for ${plural(unlisted, "more letter")}.`),
+    access === "full" && advice && h("footer", h("span", sentence(advice), !is_complete && " An action also reaches the others.")),
+  );
+}
+
+export function deadLetterListPage() {
+  const cards = h("div.stack", empty("Counting…"));
+  const subtitle = "A retry reaches only the listener that failed. In a cause, # stands for a number or an ID.";
+  return {
+    content: [heading("Dead letters", subtitle, allInstances()), cards],
+    async refresh() {
+      const all = await get("dead-letters");
+      const found = all.filter((it) => it.count > 0).sort((a, b) => b.count - a.count);
+      const unknown = all.filter((it) => it.error || it.access === "none");
+      const isCounting = all.some((it) => it.count == null && !it.error);
+      const isEmpty = found.length === 0 && !isCounting && !all.some((it) => it.error);
+      const reasons = [column("Listener", (it) => listenerLink(it.listener)), { ...column("Reason", (it) => sentence(it.error ?? it.advice)), style: "fill" }];
+      patch(
+        cards,
+        found.map(listenerCard),
+        isEmpty && blank("No dead letters", "A message that fails all its attempts appears here, grouped with others that have the same cause."),
+        unknown.length > 0 && card("Not counted", null, table(reasons, unknown)),
+        isCounting && empty("Counting…"),
+      );
+    },
+  };
+}
+
+async function retryOne(listener, id) {
+  track(await request("POST", url(listener, "retry"), { ids: [id] }));
+  closeDialogs();
+  announceChange();
+}
+
+function discardOne(listener, id) {
+  ask({
+    title: "Discard this dead letter",
+    content: h("p", "This deletes the message. It cannot be undone."),
+    confirm: "Discard permanently",
+    style: "destructive",
+    submit: async () => track(await request("POST", url(listener, "discard"), { ids: [id] })),
+  });
+}
+
+async function download(listener, id) {
+  const href = URL.createObjectURL(await (await exchange("GET", withQuery(url(listener, "file"), { id }))).blob());
+  h("a", { href, download: `${listener}-dead-letter.json` }).click();
+  URL.revokeObjectURL(href);
+}
+
+async function inspect(listener, id) {
+  const { message, cause, failed_at, attempts } = await get(url(listener, "letter"), { id });
+  const retryEdited = async (edit) => track(await request("POST", url(listener, "retry-edited"), { id, ...edit }));
+  showMessage(message, {
+    title: "Dead letter",
+    actions: [
+      action("Retry", () => retryOne(listener, id), "primary"),
+      action("Edit", () => askForEdit(message, "You can still change its properties.", retryEdited)),
+      button("Download", () => download(listener, id)),
+      action("Discard", () => discardOne(listener, id), "caution"),
+    ],
+    lead: [
+      notice("danger", "Cause", cause),
+      h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${listener}-dead-letter.json").await`), "."),
+    ],
+    details: [["Failed", dateTime(failed_at)], ["Attempts", attempts]],
+  });
+}
+
+/** The location is `LISTENER`, or `LISTENER/CAUSE` for one group. */
+export function deadLetterPage({ names: [listener, cause] }) {
+  const [tools, size, content] = [h("div.actions"), h("span"), h("div", empty("Loading…"))];
+  const columns = [
+    { ...column("Message", (it) => button(it.preview?.trim() || "(no text)", () => inspect(listener, it.id), "preview")), style: "fill" },
+    { ...column("Cause", (it) => errorText(it.cause)), style: "fill" },
+    { ...column("Attempts", (it) => it.attempts), style: "number" },
+    column("Failed", (it) => relativeTime(it.failed_at)),
+    actionColumn((it) => [action("Retry", () => retryOne(listener, it.id)), action("Discard", () => discardOne(listener, it.id), "caution")]),
+  ];
+  let latestLoad = 0;
+
+  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
+  async function load(cursors) {
+    const current = ++latestLoad;
+    const result = await get(url(listener, "letters"), { cause, cursor: cursors.at(-1) }).then(
+      (page) => render(page, cursors),
+      (error) => notice("danger", null, error.message),
+    );
+    if (current === latestLoad) content.replaceChildren(result);
+  }
+
+  function render({ letters: rows, next }, cursors) {
+    const back = cursors.length > 0 && (() => load(cursors.slice(0, -1)));
+    const forward = next != null && (() => load([...cursors, next]));
+    const emptyText = forward ? "None in this part of the queue. Select Next to continue the search." : "No dead letters.";
+    return h("div", rows.length > 0 ? table(columns, rows) : empty(emptyText), (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward));
+  }
+
+  return {
+    content: [
+      heading([listener, " ", size], link("← All dead letters", "dead-letters"), tools),
+      cause != null && notice("danger", "Cause", cause || "(no cause)"),
+      card(["Oldest first", allInstances()], button("Reload", announceChange), content),
+    ],
+    reload: () => load([]),
+    async refresh() {
+      const summary = (await get("dead-letters")).find((it) => it.listener === listener && it.count != null);
+      const counted = summary && (cause == null ? summary : causesOf(summary).find((it) => it.cause === cause));
+      patch(size, counted?.count > 0 && badge(letters(counted), "danger"));
+      patch(tools, bulkButtons(listener, cause, counted, " all", "primary"));
+    },
+  };
+}

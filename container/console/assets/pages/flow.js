@@ -1,0 +1,77 @@
+// The start page.
+
+import { diagram } from "../diagram.js";
+import { addAmounts, allInstances, amount, blank, errorText, listenerLink, relativeTime, sum, thisProcess } from "../parts.js";
+import { exchange, get } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { number, plural, rate } from "../shared/format.js";
+import { column, table } from "../shared/table.js";
+import { button, card, closeDialogs, empty, heading, link, openDialog, tile } from "../shared/widgets.js";
+import { causeLink, causesOf } from "./dead-letters.js";
+
+const MAX_ROWS = 6;
+
+const CAUSE_COLUMNS = [
+  { ...column("Cause", causeLink), style: "fill" },
+  column("Listener", (it) => it.listener),
+  { ...column("Letters", amount), style: "number" },
+];
+const ERROR_COLUMNS = [
+  column("Listener", (it) => listenerLink(it.id)),
+  { ...column("Error", (it) => errorText(it.last_error.error)), style: "fill" },
+  column("When", (it) => relativeTime(it.last_error.at)),
+];
+
+async function showMermaid() {
+  const chart = h("pre", await (await exchange("GET", "flow/mermaid")).text());
+  // Browsers offer the clipboard only to pages on HTTPS or localhost.
+  const copy = navigator.clipboard && button("Copy", () => navigator.clipboard.writeText(chart.textContent).then(closeDialogs), "primary");
+  const text = h("p.muted", "Paste this into a Markdown block of the type mermaid.");
+  const buttons = h("div.actions", h("button", { onclick: closeDialogs }, "Close"), copy);
+  openDialog("prompt", "Mermaid", h("h2", "The flow as Mermaid"), h("div.fields", text, chart, buttons));
+}
+
+function tiles(listeners, overview) {
+  const total = (name) => sum(listeners, (it) => it[name]);
+  // Listeners of one queue see the same messages, but each subscription has its own.
+  const backlogs = new Map(listeners.map((it) => [it.destination.startsWith("topic:") ? it.id : it.destination, it.backlog]));
+  const deadLetters = overview.dead_letters;
+  return [
+    tile("Handled", rate(total("handled_per_s")), `${number(total("handled"))} in total`),
+    tile("Failed", rate(total("failed_per_s")), `${number(total("failed"))} in total`),
+    tile("Busy workers", `${total("busy")} of ${total("workers")}`, plural(listeners.length, "listener")),
+    tile(["Waiting", allInstances()], amount(addAmounts([...backlogs.values()])), "in the listeners' queues"),
+    tile(["Dead letters", allInstances()], amount(deadLetters), deadLetters.count > 0 ? link("Review and retry", "dead-letters") : "none to review"),
+  ];
+}
+
+function causeCard(summaries) {
+  const causes = summaries.flatMap(causesOf).sort((a, b) => b.count - a.count);
+  const isUnknown = summaries.some((it) => it.count == null);
+  const content = causes.length > 0 ? table(CAUSE_COLUMNS, causes.slice(0, MAX_ROWS)) : empty(isUnknown ? "Not counted yet." : "No dead letters.");
+  const more = causes.length > MAX_ROWS && link(`All ${number(causes.length)} causes`, "dead-letters");
+  return card(["Dead letters by cause", allInstances()], more, content);
+}
+
+function errorCard(listeners) {
+  const failed = listeners.filter((it) => it.last_error).sort((a, b) => b.last_error.at - a.last_error.at);
+  const content = failed.length > 0 ? table(ERROR_COLUMNS, failed.slice(0, MAX_ROWS)) : empty("No handler has failed.");
+  return card(["Latest errors", thisProcess()], null, content);
+}
+
+export function flowPage() {
+  const [figures, nothing, lists, picture] = [h("div.tiles"), h("div"), h("div.columns.lopsided"), diagram()];
+  const frame = h("section.card", { hidden: true }, picture.element);
+  const subtitle = "Rates and totals cover this process. A send from a template appears once it has happened.";
+  return {
+    content: [heading("Flow", subtitle, button("Show as Mermaid", showMermaid)), figures, frame, nothing, lists],
+    async refresh(overview) {
+      const [flow, summaries] = await Promise.all([get("flow"), get("dead-letters")]);
+      frame.hidden = flow.nodes.length === 0;
+      patch(nothing, frame.hidden && blank("Nothing flows yet", "Add a ", h("code", "#[jms_listener]"), " function or send a message, and it appears here."));
+      patch(figures, tiles(flow.listeners, overview));
+      if (!frame.hidden) picture.update(flow);
+      patch(lists, flow.listeners.length > 0 && [causeCard(summaries), errorCard(flow.listeners)]);
+    },
+  };
+}

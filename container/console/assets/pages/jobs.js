@@ -1,0 +1,52 @@
+// The recurring jobs.
+
+import { action, blank, capitalize, errorText, listenerLink, relativeTime } from "../parts.js";
+import { get, path, request } from "../shared/api.js";
+import { h, patch } from "../shared/dom.js";
+import { latency } from "../shared/format.js";
+import { actionColumn, column, table } from "../shared/table.js";
+import { ask, badge, card, code, heading, toast } from "../shared/widgets.js";
+
+function status({ problem, is_running, state, is_failing }) {
+  if (problem) return badge("Problem", "danger", problem);
+  if (is_running) return badge("Running", "success");
+  if (state !== "running") return badge(capitalize(state), "warning");
+  return is_failing ? badge("Failing", "danger") : badge("Scheduled");
+}
+
+function result({ last_result: it, problem }) {
+  if (problem) return errorText(problem);
+  if (!it) return null;
+  const outcome = h(it.error == null ? "span.good" : "span.alarming", it.error == null ? "Succeeded" : "Failed");
+  return [outcome, " ", relativeTime(it.at), h("span.muted", ` · took ${latency(it.elapsed_ms)}`), it.error != null && h("small", errorText(it.error))];
+}
+
+function runNow({ id }) {
+  ask({
+    title: `Run ${id} now`,
+    content: h("p", "One instance of the service runs the job an extra time. The schedule does not change."),
+    confirm: "Run job",
+    submit: () => request("POST", path("jobs", id, "run")).then(() => toast(`Queued a run of ${id}.`)),
+  });
+}
+
+const COLUMNS = [
+  column("Job", (it) => [listenerLink(it.id), h("small.muted.whole", code(it.schedule))]),
+  column("Status", status),
+  column("Last completed", (it) => relativeTime(it.last_run)),
+  column("Next run", (it) => relativeTime(it.next_run)),
+  { ...column("Last result in this process", result), style: "fill" },
+  actionColumn((it) => action("Run now", () => runNow(it))),
+];
+
+export function jobListPage() {
+  const content = h("div");
+  const nothing = () => blank("No jobs", "A function with ", h("code", '#[corriere::scheduled(every = "1h")]'), " appears here with its runs.");
+  return {
+    content: [heading("Jobs", "The status and the scheduled runs cover all instances. Each run happens in one of them."), content],
+    async refresh() {
+      const jobs = await get("jobs");
+      patch(content, jobs.length > 0 ? card("All jobs", null, table(COLUMNS, jobs)) : nothing());
+    },
+  };
+}

@@ -1,0 +1,78 @@
+// What several pages of the service's console use.
+
+import { h, svg } from "./shared/dom.js";
+import { dateTime, duration, number } from "./shared/format.js";
+import { badge, button, link } from "./shared/widgets.js";
+
+/** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
+export const session = { isReadOnly: false, instance: "", skew: 0 };
+
+export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
+export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
+
+/** Turns a message of the API into a sentence, in which the text between backticks is code. */
+export const sentence = (text) => `${capitalize(text)}.`.split("`").map((part, index) => (index % 2 === 1 ? h("code", part) : part));
+
+/** Creates a button that changes something, or nothing if the console is read-only. */
+export const action = (label, run, style) => !session.isReadOnly && button(label, run, style);
+
+/** Labels figures and actions that other instances of the service do not share. */
+export const thisProcess = () => h("span.scope", { title: `Only ${session.instance}. Other instances have their own console.` }, "This process");
+export const allInstances = () => h("span.scope.shared", { title: "Every instance of the service sees the same." }, "All instances");
+
+/** Formats a count of the API, which can be unknown or a lower bound. */
+export const amount = (it) => (it ? `${number(it.count)}${it.is_complete ? "" : "+"}` : "–");
+
+/** Adds up counts. The result is unknown only if all of them are. */
+export function addAmounts(amounts) {
+  const known = amounts.filter(Boolean);
+  return known.length > 0 ? { count: sum(known, (it) => it.count), is_complete: known.every((it) => it.is_complete) } : null;
+}
+
+/** Shows a time as its distance from now. */
+export function relativeTime(millis) {
+  if (millis == null) return null;
+  const seconds = (millis - Date.now() - session.skew) / 1000;
+  const distance = duration(Math.abs(seconds));
+  const text = Math.abs(seconds) < 1 ? "now" : seconds > 0 ? `in ${distance}` : `${distance} ago`;
+  return h("time", { title: dateTime(millis) }, text);
+}
+
+export const listenerLink = (id) => link(id, "listeners", id);
+
+/** Shows an untrusted error on at most a few lines. */
+export const errorText = (text) => h("span.error-text", { title: text }, text || "(no cause)");
+
+/** Returns the label and the tone that summarise a listener. */
+export function listenerState({ state, problem, failed_per_s, handled_per_s, busy, retrying }) {
+  if (problem) return ["Problem", "danger"];
+  if (state !== "running") return [capitalize(state), "warning"];
+  if (failed_per_s > handled_per_s) return ["Failing", "danger"];
+  if (handled_per_s > 0 || busy > 0) return ["Active", "success"];
+  return retrying > 0 ? ["Retrying", "warning"] : ["Idle", "neutral"];
+}
+
+export const stateBadge = (listener) => badge(...listenerState(listener), listener.problem);
+
+const OUTCOMES = {
+  retried: ["Retried", "warning"],
+  dead_lettered: ["Dead letter", "danger"],
+  discarded: ["Discarded", "neutral"],
+  already_settled: ["Already settled", "neutral"],
+  unsettled: ["Not settled", "warning"],
+};
+
+export const outcomeBadge = (outcome) => badge(...OUTCOMES[outcome]);
+
+/** Draws the last minute of a rate. */
+export function sparkline(values) {
+  const [width, height, points] = [84, 22, 60];
+  const top = Math.max(...values, 1e-9);
+  const x = (index) => (width * (points - values.length + index)) / (points - 1);
+  const line = values.map((value, index) => `${x(index).toFixed(1)},${(height - 2 - ((height - 4) * value) / top).toFixed(1)}`);
+  const isFlat = values.every((value) => value === 0);
+  return svg(isFlat ? "svg.sparkline.flat" : "svg.sparkline", { width, height, "aria-hidden": "true" }, svg("polyline", { points: line.join(" ") }));
+}
+
+/** Fills a page that has nothing to show, and says what would appear. */
+export const blank = (title, ...text) => h("section.card.blank", h("h2", title), h("p", text));

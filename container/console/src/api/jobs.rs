@@ -1,0 +1,87 @@
+//! The recurring jobs.
+
+use std::time::Duration;
+
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use corriere_container::job::Job;
+use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
+use corriere_core::{AcknowledgeMode, Body, Message, SendOptions};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::listeners::state_name;
+use super::{WithCaller, WithService};
+use crate::error::{ApiError, ApiResult};
+use crate::meters::millis;
+use crate::service::Service;
+
+/// How long the page waits for a job's store, before it shows what this process last saw.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
+    let containers = service.registry.all();
+    let mut descriptions = Vec::new();
+    for container in &containers {
+        if let Some(job) = &container.settings().job {
+            descriptions.push(describe(&service, container, job));
+        }
+    }
+    Json(join_all(descriptions).await)
+}
+
+async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -> Value {
+    let refreshed = tokio::time::timeout(REFRESH_TIMEOUT, job.refresh()).await;
+    let outage = refreshed.ok().and_then(Result::err).map(|error| error.to_string());
+    let (status, listener) = (job.status(), container.status());
+    json!({
+        "id": container.listener().id,
+        "schedule": job.schedule_text(),
+        "state": state_name(listener.state),
+        "is_running": status.is_running || listener.busy > 0,
+        "is_failing": status.is_failing,
+        "problem": status.problem.or(outage),
+        "last_run": status.last_run.map(|time| time.0),
+        "next_run": status.next_run.map(|time| time.0),
+        "last_result": last_result(service, container),
+    })
+}
+
+/// Describes the latest run in this process, which may be one that an operator has started.
+fn last_result(service: &Service, container: &ListenerContainer) -> Option<Value> {
+    let success = service.meters.lock().listener(container).and_then(|meter| meter.last_success);
+    let (at, elapsed, error) = match (success, container.recent_failures().into_iter().next()) {
+        (Some((at, elapsed)), Some(failure)) if failure.at <= at => (at, elapsed, None),
+        (_, Some(failure)) => (failure.at, failure.elapsed, Some(failure.error)),
+        (Some((at, elapsed)), None) => (at, elapsed, None),
+        (None, None) => return None,
+    };
+    Some(json!({ "at": at.0, "elapsed_ms": millis(elapsed), "error": error }))
+}
+
+/// Starts an extra run, in whichever process receives it. The schedule does not change.
+pub(super) async fn run(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Path(id): Path<String>,
+) -> ApiResult<StatusCode> {
+    let container = service.registry.get(&id)?;
+    if container.settings().job.is_none() {
+        return Err(ApiError::not_found(format!("listener `{id}` is not a job")));
+    }
+    caller.audit(format!("run job `{id}`"));
+    match send_trigger(container.settings()).await {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(error) => Err(ApiError::unavailable(format!("cannot start job `{id}`: {error}"))),
+    }
+}
+
+async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::Error> {
+    // A client id is exclusive, so this connection must not compete with the listener's.
+    let connection = settings.factory.clone().without_client_id().create_connection().await?;
+    let session = connection.create_session(AcknowledgeMode::Auto).await?;
+    let options = SendOptions::default().with_synchronous(true);
+    session.send(&settings.destination, &Message::new(Body::Empty), &options).await?;
+    connection.close().await
+}

@@ -1,0 +1,141 @@
+//! Lists, retries and aborts the instances of sagas.
+//!
+//! A state is the name of the enum variant that an instance is in, or an empty string if the saga's type is not an enum.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use corriere_sql::saga::{Event, InstanceSummary, SagaStore, Status};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{WithCaller, WithService};
+use crate::error::{ApiError, ApiResult};
+use crate::service::Service;
+
+/// Selects an instance. A key can be any text, including `..`, so it cannot be a part of the path.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct InstanceKey {
+    key: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct InstanceQuery {
+    /// Default: running.
+    status: Option<Status>,
+    state: Option<String>,
+    /// The minimum time for which an instance has had the status.
+    #[serde(default)]
+    min_age_seconds: u64,
+}
+
+/// Returns the name of each saga and its number of failing instances, without asking the database.
+pub(super) fn summary(service: &Service) -> Vec<Value> {
+    let sagas = stores(service).flat_map(|store| store.sagas());
+    sagas.map(|(name, failing)| json!({ "name": name, "failing": failing })).collect()
+}
+
+/// Counts the instances of each saga by status and state.
+pub(super) async fn counts(Extension(service): WithService) -> ApiResult<Json<Vec<Value>>> {
+    let (stores, mut counts) = (stores(&service).collect::<Vec<_>>(), Vec::new());
+    for store in stores {
+        for (saga, _) in store.sagas() {
+            for count in store.counts(saga).await.map_err(unavailable)? {
+                counts.push(json!({
+                    "saga": saga,
+                    "status": count.status,
+                    "state": count.state,
+                    "instances": count.instances,
+                    "oldest_seconds": count.oldest.as_secs(),
+                }));
+            }
+        }
+    }
+    Ok(Json(counts))
+}
+
+/// Lists the 500 oldest instances that match the query.
+pub(super) async fn list(
+    Extension(service): WithService,
+    Path(saga): Path<String>,
+    Query(query): Query<InstanceQuery>,
+) -> ApiResult<Json<Vec<Value>>> {
+    let (store, status) = (store_of(&service, &saga)?, query.status.unwrap_or(Status::Running));
+    let min_age = Duration::from_secs(query.min_age_seconds);
+    let instances = store.list(&saga, status.name(), query.state.as_deref(), min_age).await;
+    let describe =
+        |it: &InstanceSummary| json!({ "key": it.key, "state": it.state, "age_seconds": it.age.as_secs() });
+    Ok(Json(instances.map_err(unavailable)?.iter().map(describe).collect()))
+}
+
+/// Returns the data, the timeouts and the history of an instance.
+pub(super) async fn show(
+    Extension(service): WithService,
+    Path(saga): Path<String>,
+    Query(InstanceKey { key }): Query<InstanceKey>,
+) -> ApiResult<Json<Value>> {
+    let Some(instance) = store_of(&service, &saga)?.find(&saga, &key).await.map_err(unavailable)? else {
+        return Err(ApiError::not_found(format!("saga `{saga}` has no instance `{key}`")));
+    };
+    let describe = |it: &Event| json!({ "at": it.at, "method": it.method, "outcome": it.kind.name(), "state": it.state, "detail": it.detail });
+    let record = &instance.record;
+    let timeouts: BTreeMap<_, _> =
+        record.timeouts.iter().map(|(method, (due_at, _))| (method, due_at)).collect();
+    Ok(Json(json!({
+        "status": instance.status().name(),
+        "state": instance.state_name,
+        "data": String::from_utf8_lossy(&instance.state),
+        "timeouts": timeouts,
+        "queued": record.queued.len(),
+        "traceparent": record.traceparent,
+        "history": record.history.iter().map(describe).collect::<Vec<_>>(),
+    })))
+}
+
+/// Sends the messages that an instance has failed to process again.
+pub(super) async fn retry(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Path(saga): Path<String>,
+    Json(InstanceKey { key }): Json<InstanceKey>,
+) -> ApiResult<StatusCode> {
+    caller.audit(format!("retry instance `{key}` of saga `{saga}`"));
+    if store_of(&service, &saga)?.retry(&saga, &key).await.map_err(unavailable)? {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    Err(ApiError::conflict(format!("saga `{saga}` has no failing instance `{key}`")))
+}
+
+/// Ends an instance without compensation.
+pub(super) async fn abort(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Path(saga): Path<String>,
+    Json(InstanceKey { key }): Json<InstanceKey>,
+) -> ApiResult<StatusCode> {
+    caller.audit(format!("abort instance `{key}` of saga `{saga}`"));
+    if store_of(&service, &saga)?.abort(&saga, &key).await.map_err(unavailable)? {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    Err(ApiError::conflict(format!("saga `{saga}` has no unfinished instance `{key}`")))
+}
+
+fn stores(service: &Service) -> impl Iterator<Item = Arc<SagaStore>> {
+    service.saga_stores.iter().filter_map(Weak::upgrade)
+}
+
+fn store_of(service: &Service, saga: &str) -> ApiResult<Arc<SagaStore>> {
+    let found = stores(service).find(|store| store.sagas().iter().any(|(name, _)| *name == saga));
+    found.ok_or_else(|| ApiError::not_found(format!("saga `{saga}` does not exist")))
+}
+
+fn unavailable(error: impl Display) -> ApiError {
+    ApiError::unavailable(format!("cannot use the saga's database: {error}"))
+}

@@ -1,0 +1,198 @@
+//! Asks the brokers for the backlog and the dead letters of each listener.
+//!
+//! One task does so for all requests, and only when one has asked. A closed console therefore costs the broker nothing, many
+//! open ones cost no more than one, and a broker that does not answer delays no page for long.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corriere_container::dead_letters::{DeadLetters, Summary};
+use corriere_container::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
+use corriere_core::provider::{Capability, LagGauge};
+use corriere_core::{AcknowledgeMode, Error};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::timeout;
+
+/// The age of the counts at which a request has them renewed.
+const RENEWAL_AGE: Duration = Duration::from_millis(1_500);
+/// The age at which a request also waits for the new ones.
+const STALE_AGE: Duration = Duration::from_secs(10);
+const MAX_WAIT: Duration = Duration::from_millis(600);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of listeners that are counted at once. Each can take a connection.
+const CONCURRENCY: usize = 8;
+/// Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
+const MAX_BROWSED_MESSAGES: u64 = 200;
+const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
+/// A browsed count is reused for this many times as long as it took, within the bounds below.
+const BROWSE_PAUSE_FACTOR: u32 = 100;
+const MIN_BROWSE_PAUSE: Duration = Duration::from_secs(4);
+const MAX_BROWSE_PAUSE: Duration = Duration::from_secs(60);
+
+/// A number of messages.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Amount {
+    pub(crate) count: u64,
+    /// `false` if there may be more.
+    is_complete: bool,
+}
+
+/// What is known of one listener. Nothing is before its first count.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Count {
+    pub(crate) backlog: Option<Amount>,
+    /// The summary, or the reason why there is none.
+    pub(crate) summary: Option<Arc<Result<Summary, String>>>,
+    /// The time until which `backlog` is reused, if it was browsed.
+    browsed_until: Option<Instant>,
+}
+
+impl Count {
+    pub(crate) fn dead_letters(&self) -> Option<Amount> {
+        let summary = self.summary.as_deref()?.as_ref().ok()?;
+        Some(Amount { count: summary.count, is_complete: summary.is_complete })
+    }
+}
+
+/// The counts by listener id.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Counts(HashMap<&'static str, Count>);
+
+impl Counts {
+    pub(crate) fn of(&self, listener: &str) -> Count {
+        self.0.get(listener).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn total_dead_letters(&self) -> Amount {
+        let mut total = Amount { count: 0, is_complete: true };
+        for amount in self.0.values().filter_map(Count::dead_letters) {
+            total.count += amount.count;
+            total.is_complete &= amount.is_complete;
+        }
+        total
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Counter {
+    counts: Mutex<Counts>,
+    wanted: Notify,
+    /// The start of the latest round that has ended.
+    counted_at: watch::Sender<Option<Instant>>,
+    /// The time of the latest action, which has made the earlier counts wrong.
+    changed_at: Mutex<Instant>,
+}
+
+impl Counter {
+    pub(crate) fn new() -> Self {
+        Self {
+            counts: Mutex::default(),
+            wanted: Notify::new(),
+            counted_at: watch::Sender::new(None),
+            changed_at: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Makes the next request wait for new counts.
+    pub(crate) fn invalidate(&self) {
+        *self.changed_at.lock() = Instant::now();
+    }
+
+    pub(crate) async fn read(&self) -> Counts {
+        let changed_at = *self.changed_at.lock();
+        let is_younger =
+            |at: Option<Instant>, age| at.is_some_and(|at| at >= changed_at && at.elapsed() < age);
+        let mut counted_at = self.counted_at.subscribe();
+        if !is_younger(*counted_at.borrow(), RENEWAL_AGE) {
+            self.wanted.notify_one();
+        }
+        _ = timeout(MAX_WAIT, counted_at.wait_for(|at| is_younger(*at, STALE_AGE))).await;
+        self.latest()
+    }
+
+    /// Returns the counts however old they are.
+    pub(crate) fn latest(&self) -> Counts {
+        self.counts.lock().clone()
+    }
+
+    /// Counts whenever a request has asked for it. Never returns.
+    pub(crate) async fn run(&self, registry: &ListenerRegistry, dead_letters: &DeadLetters) {
+        let turns = Semaphore::new(CONCURRENCY);
+        loop {
+            self.wanted.notified().await;
+            let (started_at, containers) = (Instant::now(), registry.all());
+            self.counts.lock().0.retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
+            let mut counting = Vec::new();
+            for container in &containers {
+                counting.push(self.count(container, dead_letters, &turns));
+            }
+            join_all(counting).await;
+            self.counted_at.send_replace(Some(started_at));
+        }
+    }
+
+    async fn count(&self, container: &ListenerContainer, dead_letters: &DeadLetters, turns: &Semaphore) {
+        let _turn = turns.acquire().await;
+        let (id, settings) = (container.listener().id, container.settings());
+        let mut count = self.counts.lock().of(id);
+        let summary = match timeout(BROKER_TIMEOUT, dead_letters.recent_summary(id)).await {
+            Ok(summary) => summary.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("the broker did not respond within {BROKER_TIMEOUT:?}")),
+        };
+        count.summary = Some(Arc::new(summary));
+        if let Some(known) = known_backlog(settings) {
+            count.backlog = Some(Amount { count: known, is_complete: true });
+        } else if count.browsed_until.is_none_or(|until| until <= Instant::now()) {
+            let started_at = Instant::now();
+            let browsed = timeout(BROKER_TIMEOUT, Box::pin(browse_backlog(settings))).await;
+            count.backlog = browsed.ok().and_then(Result::ok).flatten();
+            let pause = match count.backlog {
+                Some(_) => {
+                    (started_at.elapsed() * BROWSE_PAUSE_FACTOR).clamp(MIN_BROWSE_PAUSE, MAX_BROWSE_PAUSE)
+                }
+                None => MAX_BROWSE_PAUSE,
+            };
+            count.browsed_until = Some(Instant::now() + pause);
+        }
+        self.counts.lock().0.insert(id, count);
+    }
+}
+
+/// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.
+fn known_backlog(settings: &ContainerSettings) -> Option<u64> {
+    let subscription = settings.subscription.name().map(|name| &**name);
+    if let Some(backlog) = settings.factory.provider().ok()?.backlog(&settings.destination, subscription) {
+        return Some(backlog);
+    }
+    let mut gauges = LagGauge::all();
+    gauges.retain(|(destination, name, _)| {
+        *destination == settings.destination && **name == *subscription.unwrap_or_default()
+    });
+    gauges.into_iter().map(|(.., messages)| messages).max()
+}
+
+/// Counts the first messages of the listener's queue. Returns `None` if it cannot be browsed.
+async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, Error> {
+    let queue = &settings.destination;
+    if queue.is_topic() || !queue.is_physical() {
+        return Ok(None);
+    }
+    let connection = settings.factory.clone().without_client_id().create_connection().await?;
+    if !connection.capabilities().has(Capability::Browse) {
+        return connection.close().await.map(|()| None);
+    }
+    connection.start()?;
+    let session = connection.create_session(AcknowledgeMode::Auto).await?;
+    let (mut browser, started_at) = (session.create_browser(queue).await?, Instant::now());
+    let mut amount = Amount { count: 0, is_complete: true };
+    while amount.is_complete && browser.next().await?.is_some() {
+        amount.count += 1;
+        amount.is_complete = amount.count < MAX_BROWSED_MESSAGES && started_at.elapsed() < MAX_BROWSE_TIME;
+    }
+    connection.close().await?;
+    Ok(Some(amount))
+}

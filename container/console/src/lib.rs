@@ -1,0 +1,30 @@
+//! The web console of a service: its flow, listeners, dead letters, jobs, sagas and outbox.
+//!
+//! The crate registers itself with the container as an extension, which measures nothing until a console is served or
+//! mounted.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `routes`, `access` | The page, and who may read and act |
+//! | `api` | One module of the HTTP API for each page |
+//! | `service` | What all consoles of one application share |
+//! | `meters`, `sends` | Rates and latencies, measured in this process |
+//! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
+//! | `graph` | The nodes and edges of the flow |
+//! | `tasks` | Bulk actions, which outlast their requests |
+
+mod access;
+mod api;
+mod counts;
+mod error;
+mod extension;
+mod graph;
+mod meters;
+mod routes;
+mod sends;
+mod service;
+mod tasks;
+
+pub use access::Operator;
+pub use graph::mermaid;
+pub use routes::{ServedConsole, router};

@@ -1,0 +1,131 @@
+//! Turns this process's counters into rates, latencies and their history.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use corriere_container::listener_container::ListenerContainer;
+use corriere_container::listener_container::inspection::Measurement;
+use corriere_core::Timestamp;
+use serde::Serialize;
+
+use crate::sends::SendTable;
+
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of intervals over which a rate is averaged.
+const RATE_INTERVALS: usize = 5;
+/// 15 minutes.
+const HISTORY_POINTS: usize = 900;
+/// The number of sampled calls that a listener's current latency describes.
+const LATENCY_SAMPLES: usize = 512;
+
+/// The latest values of a counter.
+#[derive(Debug, Default)]
+struct Rate(VecDeque<(Instant, u64)>);
+
+impl Rate {
+    fn record(&mut self, now: Instant, total: u64) {
+        self.0.push_back((now, total));
+        keep_last(&mut self.0, RATE_INTERVALS + 1);
+    }
+
+    fn per_second(&self) -> f64 {
+        match (self.0.front(), self.0.back()) {
+            (Some((start, first)), Some((end, last))) if start < end => {
+                last.saturating_sub(*first) as f64 / (*end - *start).as_secs_f64()
+            }
+            _ => 0.0,
+        }
+    }
+}
+
+/// What a listener was doing at one time.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct Point {
+    pub(crate) time: u64,
+    pub(crate) handled_per_s: f64,
+    pub(crate) failed_per_s: f64,
+    pub(crate) p50_ms: Option<f64>,
+    pub(crate) p99_ms: Option<f64>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ListenerMeter {
+    handled: Rate,
+    failed: Rate,
+    latencies: VecDeque<Duration>,
+    /// The rates, with the latency of the latest calls, however long ago they were.
+    pub(crate) current: Point,
+    /// Oldest first. A point has the latency of its own interval.
+    pub(crate) history: VecDeque<Point>,
+    pub(crate) last_success: Option<(Timestamp, Duration)>,
+}
+
+impl ListenerMeter {
+    fn record(&mut self, now: Instant, time: Timestamp, measurement: Measurement) {
+        let Measurement { handled, failed, mut latencies, last_success } = measurement;
+        self.handled.record(now, handled);
+        self.failed.record(now, failed);
+        self.last_success = last_success;
+        self.current.time = time.0;
+        self.current.handled_per_s = self.handled.per_second();
+        self.current.failed_per_s = self.failed.per_second();
+        if !latencies.is_empty() {
+            self.latencies.extend(&latencies);
+            keep_last(&mut self.latencies, LATENCY_SAMPLES);
+            (self.current.p50_ms, self.current.p99_ms) = percentiles(&mut Vec::from(self.latencies.clone()));
+        }
+        let (p50_ms, p99_ms) = percentiles(&mut latencies);
+        self.history.push_back(Point { p50_ms, p99_ms, ..self.current });
+        keep_last(&mut self.history, HISTORY_POINTS);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Meters {
+    /// By the number of the container, because a listener that is registered again counts from zero.
+    listeners: HashMap<u64, ListenerMeter>,
+    routes: HashMap<usize, Rate>,
+}
+
+impl Meters {
+    pub(crate) fn sample(&mut self, containers: &[ListenerContainer], sends: &SendTable, time: Timestamp) {
+        let (now, mut previous) = (Instant::now(), std::mem::take(&mut self.listeners));
+        for container in containers {
+            let number = container.container_id().number();
+            let mut meter = previous.remove(&number).unwrap_or_default();
+            meter.record(now, time, container.measure());
+            self.listeners.insert(number, meter);
+        }
+        for (index, route) in sends.routes() {
+            self.routes.entry(index).or_default().record(now, route.sent());
+        }
+    }
+
+    /// Returns `None` for a listener that was registered less than an interval ago.
+    pub(crate) fn listener(&self, container: &ListenerContainer) -> Option<&ListenerMeter> {
+        self.listeners.get(&container.container_id().number())
+    }
+
+    pub(crate) fn current(&self, container: &ListenerContainer) -> Point {
+        self.listener(container).map(|meter| meter.current).unwrap_or_default()
+    }
+
+    pub(crate) fn route_rate(&self, index: usize) -> f64 {
+        self.routes.get(&index).map_or(0.0, Rate::per_second)
+    }
+}
+
+pub(crate) fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
+
+/// Returns the median and the 99th percentile, in milliseconds.
+fn percentiles(latencies: &mut [Duration]) -> (Option<f64>, Option<f64>) {
+    latencies.sort_unstable();
+    let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(millis);
+    (at(50), at(99))
+}
+
+fn keep_last<T>(values: &mut VecDeque<T>, count: usize) {
+    values.drain(..values.len().saturating_sub(count));
+}

@@ -1,0 +1,187 @@
+//! Assembles a console from its page, its API and the checks that every request passes.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::to_bytes;
+use axum::extract::{DefaultBodyLimit, OriginalUri, Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{Html, IntoResponse, Response};
+use axum::routing::get;
+use corriere_config::ManagementConfig;
+use corriere_container::application::Application;
+use corriere_web::{Asset, add_security_headers, asset_router, embed};
+
+use crate::access::{Caller, Policy, authorize_action};
+use crate::api;
+use crate::error::{ApiError, ApiResult};
+use crate::extension::Installed;
+use crate::service::Service;
+
+/// The limit on a request's body, which only an edited message comes near.
+const MAX_REQUEST_BYTES: usize = 16 << 20;
+const MAX_REJECTION_BYTES: usize = 16 << 10;
+/// The time after which a broker or a database that does not respond fails the request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+const PAGE: &str = include_str!("../assets/index.html");
+const FILES: &[Asset] = embed!(
+    "../assets",
+    [
+        "diagram.js",
+        "main.js",
+        "pages/dead-letters.js",
+        "pages/flow.js",
+        "pages/jobs.js",
+        "pages/listeners.js",
+        "pages/outbox.js",
+        "pages/sagas.js",
+        "parts.js",
+        "service.css",
+        "tasks.js",
+        "vendor/dagre/LICENSE",
+        "vendor/dagre/dagre.esm.js",
+    ]
+);
+
+/// Returns the console of `application`, for the application's own axum server. Mount it with `nest_service` under any prefix.
+///
+/// The console refuses a request unless it has an [`Operator`](crate::Operator) among its extensions, or carries
+/// `management.console_token`. The router does not keep the application running.
+///
+/// ```no_run
+/// // Needs Corriere's `console` feature, and the crate `axum`.
+/// use axum::extract::Request;
+/// use axum::http::StatusCode;
+/// use axum::{Router, middleware};
+/// use corriere::console::{self, Operator};
+/// use corriere::prelude::*;
+///
+/// /// What the application's login has found out.
+/// #[derive(Clone)]
+/// struct Admin(String);
+///
+/// async fn admit(mut request: Request) -> Result<Request, StatusCode> {
+///     let Admin(name) = request.extensions().get().ok_or(StatusCode::FORBIDDEN)?;
+///     let operator = Operator::new(name);
+///     request.extensions_mut().insert(operator);
+///     Ok(request)
+/// }
+///
+/// fn routes(app: &Application) -> Router {
+///     Router::new().nest_service("/admin/messaging", console::router(app).layer(middleware::map_request(admit)))
+/// }
+/// ```
+pub fn router(application: &Application) -> Router {
+    let installed = Installed::of(application);
+    let service = OnceLock::from(installed.service(application));
+    assemble(Arc::new(Gate { policy: installed.mounted_policy.clone(), service }))
+}
+
+/// The console on the management endpoint, which answers before the application has started.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ServedConsole(Arc<Gate>);
+
+impl ServedConsole {
+    /// Creates a console that answers with status 503 until [`Self::attach`].
+    #[must_use]
+    pub fn new(config: &ManagementConfig) -> Self {
+        Self(Arc::new(Gate { policy: Policy::served(config), service: OnceLock::new() }))
+    }
+
+    /// Returns the routes, which need the peer's address as `ConnectInfo`.
+    pub fn router(&self) -> Router {
+        assemble(Arc::clone(&self.0))
+    }
+
+    /// Makes the console show `application`.
+    pub fn attach(&self, application: &Application) {
+        self.0.service.get_or_init(|| Installed::of(application).service(application));
+    }
+}
+
+#[derive(Debug)]
+struct Gate {
+    policy: Policy,
+    service: OnceLock<Arc<Service>>,
+}
+
+fn assemble(gate: Arc<Gate>) -> Router {
+    let api = api::routes()
+        .layer(middleware::from_fn_with_state(gate, guard))
+        .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES));
+    asset_router(FILES)
+        .route("/", get(page))
+        .nest("/api/v1", api)
+        .layer(middleware::map_response(add_security_headers))
+}
+
+/// Returns the page, whose links are relative so that they survive a proxy that adds a prefix.
+async fn page(OriginalUri(uri): OriginalUri) -> Html<String> {
+    // Without a trailing slash, the browser resolves links against the parent of the console's path.
+    let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
+    let directory = if last_segment.is_empty() { ".".to_owned() } else { format!("./{last_segment}") };
+    // The segment can be a parameter of the application's route.
+    Html(PAGE.replace("{directory}", &directory.replace('&', "&amp;").replace('"', "&quot;")))
+}
+
+/// Admits a request, and passes its [`Caller`] and the [`Service`] to the handler.
+async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> Response {
+    let caller = match gate.policy.authenticate(&request) {
+        Ok(caller) => caller,
+        Err(error) => return challenge(error),
+    };
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    match answer(&gate, &caller, request, next).await {
+        Ok(response) => response,
+        Err(error) => {
+            if !method.is_safe() {
+                caller.audit(format!(
+                    "{method} {} failed with {}: {}",
+                    uri.path(),
+                    error.status,
+                    error.reason
+                ));
+            }
+            error.into_response()
+        }
+    }
+}
+
+async fn answer(gate: &Gate, caller: &Caller, mut request: Request, next: Next) -> ApiResult<Response> {
+    if !request.method().is_safe() {
+        authorize_action(caller, &request)?;
+    }
+    let service = gate.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
+    request.extensions_mut().insert(Arc::clone(service));
+    request.extensions_mut().insert(caller.clone());
+    let Ok(mut response) = tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await else {
+        let reason = format!("the broker or the database did not respond within {REQUEST_TIMEOUT:?}");
+        return Err(ApiError::unavailable(reason));
+    };
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    if let Some(error) = response.extensions_mut().remove::<ApiError>() {
+        return Err(error);
+    }
+    // The extractors of axum explain a malformed request in plain text.
+    let text = to_bytes(response.into_body(), MAX_REJECTION_BYTES).await.unwrap_or_default();
+    if text.is_empty() {
+        return Err(ApiError::new(status, status));
+    }
+    Err(ApiError::new(status, String::from_utf8_lossy(&text)))
+}
+
+fn challenge(error: ApiError) -> Response {
+    let mut response = error.into_response();
+    if response.status() == StatusCode::UNAUTHORIZED {
+        let challenge = HeaderValue::from_static("Bearer realm=\"Corriere console\"");
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+    }
+    response
+}

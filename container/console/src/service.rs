@@ -1,0 +1,139 @@
+//! What all consoles of one application share.
+
+use std::sync::Arc;
+#[cfg(feature = "sql")]
+use std::sync::Weak;
+use std::time::Instant;
+
+use corriere_container::application::Application;
+use corriere_container::dead_letters::DeadLetters;
+use corriere_container::listener_container::ListenerRegistry;
+use corriere_core::Clock;
+#[cfg(feature = "sql")]
+use corriere_sql::{Outbox, saga::SagaStore};
+use corriere_templates::JmsTemplate;
+use corriere_templates::send_middleware::SendObserver;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use crate::counts::{Counter, Counts};
+use crate::meters::{Meters, SAMPLE_INTERVAL};
+use crate::sends::SendTable;
+use crate::tasks::Tasks;
+
+/// The console's view of an application. A router can outlive the application, so this keeps no part of it alive.
+#[derive(Debug)]
+pub(crate) struct Service {
+    /// The name of the program.
+    pub(crate) name: String,
+    /// Tells this process from the service's others.
+    pub(crate) instance: String,
+    pub(crate) clock: Clock,
+    pub(crate) started_at: Instant,
+    pub(crate) registry: ListenerRegistry,
+    pub(crate) dead_letters: DeadLetters,
+    pub(crate) sends: Arc<SendTable>,
+    pub(crate) meters: Mutex<Meters>,
+    pub(crate) counter: Counter,
+    pub(crate) tasks: Tasks,
+    /// By the name of the data source.
+    #[cfg(feature = "sql")]
+    pub(crate) outboxes: Vec<(String, Weak<Outbox>)>,
+    #[cfg(feature = "sql")]
+    pub(crate) saga_stores: Vec<Weak<SagaStore>>,
+    runtime: Handle,
+    stopping: CancellationToken,
+}
+
+impl Service {
+    /// Begins to measure `application`, until [`Service::stop`].
+    pub(crate) fn start(
+        application: &Application,
+        clock: Clock,
+        started_at: Instant,
+        runtime: Handle,
+    ) -> Arc<Self> {
+        let beans = application.beans();
+        let service = Arc::new(Self {
+            name: program_name(),
+            instance: instance_name(),
+            clock,
+            started_at,
+            registry: application.listener_registry(),
+            dead_letters: application.dead_letters(),
+            sends: Arc::new(SendTable::new()),
+            meters: Mutex::default(),
+            counter: Counter::new(),
+            tasks: Tasks::default(),
+            #[cfg(feature = "sql")]
+            outboxes: beans
+                .all_named::<Outbox>()
+                .map(|(name, outbox)| (name.to_owned(), Arc::downgrade(&outbox.into_arc())))
+                .collect(),
+            #[cfg(feature = "sql")]
+            saga_stores: beans.all::<SagaStore>().map(|store| Arc::downgrade(&store.into_arc())).collect(),
+            runtime,
+            stopping: CancellationToken::new(),
+        });
+        for template in beans.all::<JmsTemplate>() {
+            template.send_chain().observe(&service.observer());
+        }
+        service.sample();
+        service.spawn(Arc::clone(&service).keep_sampling());
+        let counting = Arc::clone(&service);
+        service.spawn(async move { counting.counter.run(&counting.registry, &counting.dead_letters).await });
+        service
+    }
+
+    /// Ends the measuring and the bulk actions.
+    pub(crate) fn stop(&self) {
+        self.stopping.cancel();
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
+    /// Runs `work` until it completes or the application begins to stop.
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(work));
+    }
+
+    /// Returns the latest backlogs and dead letters, and has them renewed.
+    pub(crate) async fn counts(&self) -> Counts {
+        self.counter.read().await
+    }
+
+    fn observer(&self) -> Arc<dyn SendObserver> {
+        Arc::clone(&self.sends) as _
+    }
+
+    async fn keep_sampling(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.sample();
+        }
+    }
+
+    fn sample(&self) {
+        let (containers, observer) = (self.registry.all(), self.observer());
+        // A listener can be registered at any time.
+        for container in &containers {
+            container.settings().send_chain.observe(&observer);
+        }
+        self.meters.lock().sample(&containers, &self.sends, self.clock.now());
+    }
+}
+
+fn program_name() -> String {
+    let program = std::env::current_exe().unwrap_or_default();
+    program.file_stem().map_or_else(|| "service".to_owned(), |name| name.to_string_lossy().into_owned())
+}
+
+fn instance_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .ok()
+        .or_else(|| ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok()));
+    format!("{}, pid {}", host.as_deref().map_or("localhost", str::trim), std::process::id())
+}

@@ -1,0 +1,33 @@
+//! Sends a dead letter from production to the application under test.
+
+use std::error::Error;
+use std::path::Path;
+
+use corriere_core::{Destination, Message};
+use corriere_json::DeadLetterFile;
+
+use crate::running_app::RunningTestApp;
+
+impl RunningTestApp {
+    /// Sends a dead letter that was downloaded from the console to its original destination, with its body and properties.
+    /// A relative `path` starts at the package's directory, where `cargo test` runs.
+    ///
+    /// # Panics
+    /// Panics if the file is not such a download, or if the send fails.
+    pub async fn replay(&self, path: impl AsRef<Path>) {
+        let path = path.as_ref();
+        let (destination, message) = read(path)
+            .unwrap_or_else(|error| panic!("cannot replay the dead letter `{}`: {error}", path.display()));
+        self.send_message(destination, &message).await;
+    }
+}
+
+fn read(path: &Path) -> Result<(Destination, Message), Box<dyn Error>> {
+    let file: DeadLetterFile = serde_json::from_slice(&std::fs::read(path)?)?;
+    let mut message = Message::try_from(file.message)?;
+    let headers = message.headers_mut();
+    // The requester's own queue does not exist on the test broker.
+    headers.reply_to.take_if(|destination| destination.is_temporary());
+    let destination = headers.destination.clone().ok_or("`message.destination` is missing")?;
+    Ok((destination, message))
+}

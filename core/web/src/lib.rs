@@ -1,0 +1,7 @@
+//! What the service's console and the broker's console share: their styles and widgets, and the checks of a request.
+
+mod assets;
+mod protection;
+
+pub use assets::{Asset, asset_router};
+pub use protection::{add_security_headers, header, is_cross_origin, is_trusted_host};

@@ -1,0 +1,193 @@
+//! Who may read and who may act.
+
+use axum::extract::Request;
+use axum::{Router, middleware};
+use corriere::console::{self, Operator};
+use corriere::listener_container::ContainerState;
+use corriere::prelude::*;
+use corriere_tests::admin_client::{AdminClient, with_console};
+use corriere_tests::log_capture::LogCapture;
+use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::Level;
+
+use super::{payments, start};
+
+const TOKEN: &str = "0123456789abcdef";
+const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef");
+const PAUSE: &str = "POST listeners/charge/pause";
+const READS: [&str; 11] = [
+    "overview",
+    "flow",
+    "flow/mermaid",
+    "listeners",
+    "listeners/charge",
+    "dead-letters",
+    "dead-letters/charge/causes",
+    "dead-letters/charge/letters",
+    "jobs",
+    "sagas",
+    "outbox",
+];
+const ACTIONS: [&str; 11] = [
+    "listeners/charge/pause",
+    "listeners/charge/resume",
+    "dead-letters/charge/retry",
+    "dead-letters/charge/retry-edited",
+    "dead-letters/charge/discard",
+    "tasks/1/stop",
+    "jobs/charge/run",
+    "sagas/any/retry",
+    "sagas/any/abort",
+    "outbox/db/rows/1/retry",
+    "outbox/db/rows/1/discard",
+];
+
+fn status(client: &AdminClient, line: &str, headers: &[(&str, &str)]) -> u16 {
+    client.exchange(line, headers, "").status().as_u16()
+}
+
+fn is_paused(app: &Application) -> bool {
+    app.container("charge").unwrap().status().state == ContainerState::Paused
+}
+
+#[test]
+fn address_beyond_loopback_needs_a_token_that_cannot_be_guessed() {
+    let exposed = || with_console(payments()).set("management.listen", "0.0.0.0:9464");
+    for (builder, expected) in [
+        (exposed(), "set `management.console_token`"),
+        (exposed().set("management.console_token", "hunter2"), "at least 16"),
+        (payments().set("management.console_token", ""), "at least 16"),
+        (payments().set("management.console_hosts", vec!["*"]), "without a scheme"),
+    ] {
+        let error = builder.check().unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+    let report = exposed().set("management.console_token", TOKEN).check().unwrap();
+    assert!(!report.to_string().contains(TOKEN));
+    exposed().set("management.console", false).check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn management_endpoint_has_no_console_unless_it_is_asked_to() {
+    let app = payments().set("management.listen", "127.0.0.1:0").start().await.unwrap();
+    assert_eq!(status(&AdminClient::console(&app), "GET overview", &[]), 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_sites_can_neither_read_nor_act_through_an_operators_browser() {
+    let (app, client) = start(payments().set("management.console_hosts", vec!["shop.internal"])).await;
+    for (host, expected) in
+        [("localhost:1", 200), ("[::1]:1", 200), ("Shop.Internal", 200), ("evil.example", 403)]
+    {
+        assert_eq!(status(&client, "GET listeners", &[("host", host)]), expected, "{host}");
+    }
+    for header in [
+        ("host", "evil.example"),
+        ("origin", "https://evil.example"),
+        ("origin", "null"),
+        ("sec-fetch-site", "cross-site"),
+        ("sec-fetch-site", "same-site"),
+    ] {
+        assert_eq!(status(&client, PAUSE, &[header]), 403, "{header:?}");
+    }
+    assert_eq!(status(&client, "GET listeners/charge/pause", &[]), 405);
+    assert!(!is_paused(&app));
+    assert_eq!(status(&client, PAUSE, &[("sec-fetch-site", "same-origin")]), 204);
+    assert!(is_paused(&app));
+
+    for path in ["/", "/assets/main.js", "overview", "unknown"] {
+        let response = client.exchange(&format!("GET {path}"), &[], "");
+        let policy = response.headers()["content-security-policy"].to_str().unwrap();
+        assert!(policy.contains("script-src 'self';") && policy.contains("frame-ancestors 'none'"), "{path}");
+        assert_eq!(response.headers()["x-content-type-options"], "nosniff");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_guards_every_route_also_on_loopback_but_not_the_health_checks() {
+    let (app, client) = start(payments().set("management.console_token", TOKEN)).await;
+    let wrong = ["Bearer 0123456789abcdeF", "Bearer 0123456789abcde", "Bearer ", "Basic 0123456789abcdef"];
+    for path in READS {
+        assert_eq!(status(&client, &format!("GET {path}"), &[]), 401, "{path}");
+        assert_eq!(
+            status(&client, &format!("GET {path}"), &[BEARER, ("host", "any.example")]),
+            200,
+            "{path}"
+        );
+    }
+    for path in ACTIONS {
+        assert_eq!(status(&client, &format!("POST {path}"), &[]), 401, "{path}");
+    }
+    for authorization in wrong {
+        assert_eq!(status(&client, PAUSE, &[("authorization", authorization)]), 401, "{authorization}");
+    }
+    assert_eq!(status(&client, PAUSE, &[BEARER, ("origin", "https://evil.example")]), 403);
+    assert!(!is_paused(&app));
+    assert_eq!(status(&client, PAUSE, &[BEARER]), 204);
+    assert_eq!(status(&AdminClient::at(app.management_url().unwrap()), "GET /health/live", &[]), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_console_shows_everything_and_changes_nothing() {
+    let (app, client) = start(payments().set("management.console_read_only", true)).await;
+    for path in READS {
+        assert_eq!(status(&client, &format!("GET {path}"), &[]), 200, "{path}");
+    }
+    for path in ACTIONS {
+        let (status, text) = client.call(&format!("POST {path}"), "");
+        assert!(status == 403 && text.contains("read-only"), "{path}: {status} {text}");
+    }
+    assert_eq!(client.get("overview")["read_only"], true);
+    assert!(!is_paused(&app));
+}
+
+/// Stands in for an application's login. The header `x-user` names the operator, and `guest` may only read.
+async fn log_in(mut request: Request) -> Request {
+    if let Some(user) = request.headers().get("x-user") {
+        let operator = Operator::new(user.to_str().unwrap());
+        let operator = if user == "guest" { operator.read_only() } else { operator };
+        request.extensions_mut().insert(operator);
+    }
+    request
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
+    let log = LogCapture::global(Level::INFO);
+    let app = payments().start().await.unwrap();
+    let mounted = console::router(&app).layer(middleware::map_request(log_in));
+    let router =
+        Router::new().nest_service("/{tenant}/ops", mounted.clone()).nest_service("/t/{name}", mounted);
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let root = AdminClient::at(format!("http://{}", socket.local_addr().unwrap()));
+    let client = AdminClient::at(format!("http://{}/shop/ops", socket.local_addr().unwrap()));
+    let service = router.into_make_service_with_connect_info::<std::net::SocketAddr>();
+    let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, service).into_future()));
+
+    // A proxy on the same machine would make every caller look local.
+    assert_eq!(status(&client, "GET listeners", &[]), 403);
+    assert_eq!(status(&client, "GET listeners", &[("x-user", "guest")]), 200);
+    assert_eq!(status(&client, PAUSE, &[("x-user", "guest")]), 403);
+    assert_eq!(status(&client, PAUSE, &[("x-user", "ada.mounted"), ("sec-fetch-site", "cross-site")]), 403);
+    assert!(!is_paused(&app));
+    assert_eq!(status(&client, PAUSE, &[("x-user", "ada.mounted")]), 204);
+    assert_eq!(log.lines_containing(&["ada.mounted", "pause listener `charge`"]).len(), 1);
+
+    for (path, script) in [
+        ("/shop/ops", "./ops/assets/main.js"),
+        ("/shop/ops/", "./assets/main.js"),
+        ("/t/a&quot", "./a&amp;quot/assets/main.js"),
+    ] {
+        let (_, page) = root.call(&format!("GET {path}"), "");
+        assert!(page.contains(&format!("src=\"{script}\"")), "{path}: {page}");
+    }
+    assert_eq!(status(&client, "GET /assets/shared/dom.js", &[]), 200);
+
+    // The router outlives the application, and keeps none of it alive.
+    let outage = std::sync::Arc::downgrade(&app.bean_by_type::<Bean<super::Outage>>().unwrap().into_arc());
+    app.stop().await;
+    assert!(outage.upgrade().is_none());
+    let overview = client.exchange("GET overview", &[("x-user", "guest")], "").into_body();
+    assert!(overview.contains("stopping"), "{overview}");
+}

@@ -1,0 +1,146 @@
+//! The dead letters over HTTP.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere::prelude::*;
+use corriere_tests::admin_client::AdminClient;
+use corriere_tests::client_helpers::{queue, wait_until};
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+
+use super::{Outage, charge, payments, start};
+
+const REFUSED: &str = "the gateway refused payment #";
+const NO_CARD: &str = "payment # has no card";
+
+/// Starts `charge` with 30 letters whose cause is the gateway, and 3 without a card.
+async fn start_with_letters() -> (Application, AdminClient) {
+    let (app, client) = start(payments()).await;
+    let template = app.template().unwrap();
+    for id in 0..33 {
+        let payment = json!({ "id": id, "card": (id < 30).then_some("visa") });
+        template.to("payments").property("region", "eu").convert_and_send(&payment).await.unwrap();
+    }
+    wait_until("all have failed", || client.get("dead-letters/charge/causes")["count"] == 33).await;
+    (app, client)
+}
+
+/// Runs an action to its end, and returns its task.
+async fn act(client: &AdminClient, path: &str, body: &Value) -> Value {
+    let task = format!("tasks/{}", client.ok(&format!("POST dead-letters/{path}"), &body.to_string())["id"]);
+    wait_until("the task ends", || client.get(&task)["state"] != "running").await;
+    client.get(&task)
+}
+
+fn groups(summary: &Value) -> Value {
+    summary["groups"].as_array().unwrap().iter().map(|it| json!([it["cause"], it["count"]])).collect()
+}
+
+fn encoded(text: &Value) -> String {
+    text.as_str().unwrap().bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat()
+}
+
+fn first_letter(client: &AdminClient, cause: &str) -> Value {
+    client.get(&format!("dead-letters/charge/letters?cause={}", encoded(&json!(cause))))["letters"][0].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn letters_are_grouped_paged_retried_edited_and_discarded() {
+    let (app, client) = start_with_letters().await;
+    wait_until("the pages have the count", || client.get("overview")["dead_letters"]["count"] == 33).await;
+    assert_eq!(groups(&client.get("dead-letters")[0]), json!([[REFUSED, 30], [NO_CARD, 3]]));
+    let page = client.get("dead-letters/charge/letters");
+    let rest = client.get(&format!("dead-letters/charge/letters?cursor={}", encoded(&page["next"])));
+    assert_eq!([&page, &rest].map(|it| it["letters"].as_array().unwrap().len()), [25, 8]);
+
+    app.bean_by_type::<Bean<Outage>>().unwrap().0.store(false, Ordering::SeqCst);
+    let task = act(&client, "charge/retry", &json!({ "cause": REFUSED, "limit": 10 })).await;
+    assert_eq!(json!([task["state"], task["total"], task["handled"]]), json!(["done", 10, 10]));
+    assert_eq!(act(&client, "charge/retry", &json!({ "cause": REFUSED })).await["handled"], 20);
+
+    let id = first_letter(&client, NO_CARD)["id"].clone();
+    assert_eq!(act(&client, "charge/retry", &json!({ "ids": [id] })).await["failed"], 1);
+    let id = first_letter(&client, NO_CARD)["id"].clone();
+    let edit = json!({ "id": id, "body": { "text": r#"{"id": 31, "card": "amex"}"# } });
+    assert_eq!(act(&client, "charge/retry-edited", &edit).await["handled"], 1);
+    let receipts = || app.broker().unwrap().counts(&queue("receipts")).unwrap_or_default().pending;
+    wait_until("each has one receipt", || receipts() == 31).await;
+
+    wait_until("two are left", || client.get("dead-letters/charge/causes")["count"] == 2).await;
+    assert_eq!(act(&client, "charge/discard", &json!({ "all": true })).await["discarded"], 2);
+    wait_until("none is left", || client.get("overview")["dead_letters"]["count"] == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unclear_request_changes_nothing_and_says_why() {
+    let (_app, client) = start_with_letters().await;
+    for (line, body, expected, reason) in [
+        ("POST dead-letters/charge/discard", "{}", 400, "exactly one of"),
+        ("POST dead-letters/charge/discard", r#"{"all": true, "cause": "x"}"#, 400, "exactly one of"),
+        ("POST dead-letters/charge/discard", r#"{"all": true, "limt": 1}"#, 422, "unknown field `limt`"),
+        ("POST dead-letters/charge/discard?limit=1", r#"{"all": true}"#, 400, "JSON body"),
+        ("POST dead-letters/charge/discard", "", 400, "EOF"),
+        ("POST dead-letters/charge/retry-edited", r#"{"id": "x", "body": {"bytes": "!"}}"#, 400, "Base64"),
+        ("GET dead-letters/charge/letter?id=none", "", 404, "none"),
+        ("GET dead-letters/charge/letters?cursor=%00", "", 400, "cursor"),
+        ("GET dead-letters/other/causes", "", 404, "other"),
+        ("GET tasks/99", "", 404, "99"),
+        ("GET nothing", "", 404, "no such path"),
+    ] {
+        let (status, text) = client.call(line, body);
+        let error: Value = serde_json::from_str(&text).unwrap();
+        assert!(
+            status == expected && error["error"].as_str().unwrap().contains(reason),
+            "{line}: {status} {text}"
+        );
+    }
+    assert_eq!(client.get("dead-letters/charge/causes")["count"], 33);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
+    let (is_repaired, permits) = (Arc::new(AtomicBool::new(false)), Arc::new(Semaphore::new(2)));
+    let (repaired, gate) = (Arc::clone(&is_repaired), Arc::clone(&permits));
+    let slow = ListenerDef::new("slow", move |_: u32| {
+        let (repaired, gate) = (Arc::clone(&repaired), Arc::clone(&gate));
+        async move {
+            if !repaired.load(Ordering::SeqCst) {
+                return Err(ListenerError::dead_letter("broken"));
+            }
+            gate.acquire().await.unwrap().forget();
+            Ok(())
+        }
+    });
+    let (app, client) = start(Application::builder().listeners([slow.queue("slow")])).await;
+    app.template().unwrap().to("slow").convert_and_send_batch(&Vec::from_iter(0..200_u32)).await.unwrap();
+    wait_until("all have failed", || client.get("dead-letters")[0]["count"] == 200).await;
+
+    is_repaired.store(true, Ordering::SeqCst);
+    assert_eq!(client.call("POST dead-letters/slow/retry", r#"{"all": true}"#).0, 202);
+    wait_until("two are handled", || client.get("overview")["tasks"][0]["handled"] == 2).await;
+    assert_eq!(client.get("tasks/1")["total"], 200);
+    client.ok("POST tasks/1/stop", "");
+    wait_until("the task stops", || client.get("tasks/1")["state"] == "stopped").await;
+    permits.add_permits(200);
+    let count = || client.get("dead-letters/slow/causes")["count"].as_u64().unwrap();
+    let succeeded = || app.container("slow").unwrap().status().handled;
+    wait_until("each letter is handled or still there", || count() + succeeded() == 200).await;
+    assert!(count() > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn downloaded_letter_fails_again_in_a_test_until_the_handler_is_repaired() {
+    let (_app, client) = start_with_letters().await;
+    let id = encoded(&first_letter(&client, REFUSED)["id"]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, client.call(&format!("GET dead-letters/charge/file?id={id}"), "").1).unwrap();
+
+    let test = TestApp::new().listeners([charge::DEF]).bean(Outage(AtomicBool::new(true))).start().await;
+    test.replay(&file).await;
+    let letter = test.take_message("DLQ.payments").await;
+    assert_eq!(letter.property::<String>("region").unwrap().as_deref(), Some("eu"));
+    test.bean_by_type::<Bean<Outage>>().0.store(false, Ordering::SeqCst);
+    test.replay(&file).await;
+    assert_eq!(test.take_one::<Value>("receipts").await, json!({ "id": 0, "card": "visa" }));
+}

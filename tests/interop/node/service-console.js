@@ -1,0 +1,262 @@
+// Drives the consoles of the applications in `../service_console.rs`. Usage: node service-console.js URL EMPTY_URL
+//
+// If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
+// then saves a screenshot of every page.
+
+const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
+const { readFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { chromium } = require("playwright-core");
+
+const [base, emptyBase] = process.argv.slice(2);
+const screenshots = process.env.CONSOLE_SCREENSHOTS;
+const TOKEN = "correct-horse-battery";
+const ATTACK = `"><img src=x onerror=alert()><script>alert()</script>`;
+let page;
+
+async function api(path) {
+  const response = await fetch(`${base}/ops/messaging/api/v1/${path}`, { headers: { authorization: `Bearer ${TOKEN}` } });
+  assert.ok(response.ok, `${path}: ${response.status}`);
+  return response.json();
+}
+
+async function waitFor(path, condition) {
+  for (let attempt = 0; attempt < 1200; attempt++) {
+    const result = await api(path);
+    if (condition(result)) return result;
+    await sleep(100);
+  }
+  assert.fail(`${path} never satisfied ${condition}`);
+}
+
+async function post(path, body) {
+  const response = await fetch(`${base}/${path}`, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+  assert.ok(response.ok, `${path}: ${response.status}`);
+}
+
+const send = (destination, bodies) => post(`send/${encodeURIComponent(destination)}`, bodies);
+
+let lastId = 48200;
+function order(count, changes = {}) {
+  const body = () => ({ id: ++lastId, payment: "invoice", customer: { name: "Ada Rossi" }, total: 18.5, ...changes });
+  return send("topic://orders", Array.from({ length: count }, body));
+}
+
+const see = (text, within = page) => within.getByText(text).first().waitFor();
+const click = (name, within = page) => within.getByRole("button", { name, exact: true }).first().click();
+const follow = (name) => page.getByRole("main").getByRole("link", { name }).first().click();
+const row = (hasText) => page.getByRole("row").filter({ hasText });
+const card = (name) => page.locator(".card", { has: page.getByRole("heading", { name }) });
+const dialog = () => page.getByRole("dialog").last();
+const gatewayRow = () => row("payment gateway returned");
+
+async function open(section) {
+  await page.getByRole("navigation").getByRole("link", { name: section }).click();
+  await page.getByRole("heading", { name: section, exact: true, level: 1 }).waitFor();
+}
+
+/** Waits until the page shows `text`, and saves a screenshot if screenshots are enabled. */
+async function check(name, text) {
+  await see(text, page.locator("body > :not(aside)"));
+  assert.equal(await page.locator("#problems").textContent(), "");
+  if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
+}
+
+async function isInert(within) {
+  await see(ATTACK, within);
+  assert.equal(await page.locator("body script, [onerror], [href^=javascript]").count(), 0);
+}
+
+async function visitEmptyPages() {
+  await page.goto(`${emptyBase}/console/`);
+  await check("empty-flow", "Nothing flows yet");
+  await see("Read-only");
+  for (const section of ["Listeners", "Dead letters", "Jobs", "Sagas", "Outbox"]) {
+    await open(section);
+    await page.getByRole("heading", { name: `No ${section.toLowerCase()}` }).waitFor();
+    await check(`empty-${section.toLowerCase().replace(" ", "-")}`, "appears here");
+  }
+}
+
+async function signIn() {
+  await page.goto(`${base}/ops/messaging`);
+  await page.getByLabel("Token").fill("wrong");
+  await click("Sign in");
+  await check("sign-in", "invalid token");
+  await page.getByLabel("Token").fill(TOKEN);
+  await click("Sign in");
+  await check("idle-flow", "No handler has failed.");
+}
+
+/** Makes 100 orders fail, for two causes. */
+async function seed() {
+  await order(70, { payment: "card", millis: 100 });
+  await order(30, { customer: ATTACK, [ATTACK]: ATTACK });
+  await order(2, { bounces: true });
+  await waitFor("dead-letters/charge_order/causes", (it) => it.count === 100);
+  for (let step = 0; screenshots && step < 240; step++) {
+    const count = Math.round(9 + 5 * Math.sin(step / 17) + 2 * Math.sin(step / 5));
+    await Promise.all([order(count, { millis: 8 + (step % 7) * 4, mail_millis: 45 }), sleep(250)]);
+  }
+}
+
+async function watchFlow() {
+  const diagram = page.getByRole("group", { name: "Flow of messages" });
+  await see("100 to review", diagram);
+  await isInert(card("Dead letters by cause"));
+  await check("flow", "451 mailbox busy");
+  await click("Show as Mermaid");
+  await check("mermaid", /n\d+\["charge_order"\]/);
+  await click("Close");
+  await diagram.getByRole("link", { name: /mail_receipt/ }).click();
+  await see(/^in \d+ min/, card("Waiting for a retry"));
+  await check("listener", "cannot send the receipt: 451 mailbox busy");
+
+  await open("Listeners");
+  await click("Pause", row("mail_receipt"));
+  await see("Paused", row("mail_receipt"));
+  await check("listeners", "charge_order");
+  await click("Resume");
+  await waitFor("listeners/mail_receipt", (it) => it.state === "running");
+  await follow("charge_order");
+  await isInert(card("Recent errors"));
+}
+
+async function retryOneCause() {
+  const others = await waitFor("listeners/count_order", (it) => it.handled === lastId - 48200);
+  const before = await waitFor("listeners/charge_order", (it) => it.handled + it.failed === others.handled);
+  await open("Dead letters");
+  await isInert(page.getByRole("table"));
+  await check("dead-letters", "100 dead letters");
+
+  await post("repair");
+  await click("Retry", gatewayRow());
+  await check("confirm", "70 dead letters");
+  await click("Cancel");
+  assert.deepEqual((await api("overview")).tasks, []);
+  await click("Retry", gatewayRow());
+  await click("Retry letters");
+  await page.getByRole("progressbar", { name: "Progress" }).waitFor();
+  await check("progress", "to go");
+  await see("Retried 70 dead letters");
+  await gatewayRow().waitFor({ state: "detached" });
+  await see("30 dead letters");
+
+  await waitFor("listeners/charge_order", (it) => it.handled === before.handled + 70);
+  assert.equal((await api("dead-letters/charge_order/causes")).count, 30);
+  assert.equal((await api("listeners/count_order")).handled, others.handled, "the second subscriber sees nothing again");
+}
+
+async function handleHostileLetters() {
+  await follow("is not a customer");
+  await isInert(page.getByRole("table"));
+  await check("letters", "Page 1");
+  await click("Next");
+  await see("Page 2");
+  await page.locator("button.preview").first().click();
+  await isInert(dialog().locator(".notice"));
+  await check("letter", "app.replay");
+  const [download] = await Promise.all([page.waitForEvent("download"), click("Download")]);
+  const file = JSON.parse(readFileSync(await download.path(), "utf8"));
+  assert.equal(file.message.destination, "topic://orders");
+  assert.equal(JSON.parse(file.message.body.text).customer, ATTACK);
+
+  await click("Edit");
+  await page.getByLabel("Body").fill('{"id": 1, "customer": {"name": "Grace"}}');
+  await click("Retry with changes");
+  await see("Retried 1 dead letter");
+  await see("29 dead letters");
+  await click("Discard", page.getByRole("table"));
+  await click("Discard permanently");
+  await see("28 dead letters");
+  await click("Discard all");
+  await isInert(dialog());
+  await click("Discard permanently");
+  await see("Discarded 28 dead letters");
+  await isInert(page.locator("#tasks"));
+  await open("Dead letters");
+  await see("No dead letters");
+}
+
+async function runJobAndClearOutbox() {
+  await open("Jobs");
+  await click("Run now");
+  await click("Run job");
+  await check("jobs", "Succeeded");
+  await open("Outbox");
+  await check("outbox", "queue://archive");
+  await page.locator("button.preview").click();
+  await see("February", dialog());
+  await click("Close");
+  await click("Retry");
+  await see("is due again");
+  await click("Discard");
+  await click("Discard permanently");
+  await see("No row has failed");
+}
+
+async function retryAndAbortSaga() {
+  await send("parcels", [ATTACK, "P-1042", "P-1043"].map((parcel) => ({ parcel })));
+  await waitFor("sagas", (it) => it[0]?.instances === 3);
+  await send("deliveries", [{ parcel: ATTACK }]);
+  // The list of sagas does not refresh itself, so the failure must be stored before the page opens.
+  await waitFor("sagas", (counts) => counts.some((it) => it.status === "failing"));
+  await open("Sagas");
+  await check("sagas", "Failing");
+  await row("Failing").getByRole("link").click();
+  await isInert(card("The oldest failing instances"));
+  for (const [key, text] of [["P-1", "No such instance"], [ATTACK, "Timeout overdue"]]) {
+    await open("Sagas");
+    await page.getByLabel("Key of an instance").fill(key);
+    await click("Find");
+    await see(text);
+  }
+  await isInert(page.getByRole("heading", { level: 1 }));
+  await check("saga", "nobody is at home");
+
+  await click("Retry");
+  await isInert(dialog());
+  await click("Retry instance");
+  await see(/^Delivered$/, row("Handled"));
+  assert.equal(await page.locator("pre").textContent(), '"Delivered"');
+  await click("Abort");
+  await click("Abort instance");
+  await row("Aborted").waitFor();
+  assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
+}
+
+async function changeAppearance() {
+  await send(ATTACK, [{}]);
+  await page.emulateMedia({ colorScheme: "dark" });
+  await open("Flow");
+  await page.locator(".node", { hasText: "<img src=x" }).waitFor();
+  await check("dark", "Latest errors");
+  await page.setViewportSize({ width: 420, height: 780 });
+  await check("narrow", "Latest errors");
+}
+
+const STEPS = [visitEmptyPages, signIn, seed, watchFlow, retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance];
+
+async function main() {
+  const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+  const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  const errors = [];
+  try {
+    page = await browser.newPage({ viewport: { width: 1360, height: 780 }, reducedMotion: "reduce" });
+    page.setDefaultTimeout(60_000);
+    page.on("pageerror", (error) => errors.push(error.stack));
+    page.on("dialog", (popup) => errors.push(`a script opened a ${popup.type()}`));
+    page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
+    for (const step of STEPS) await step();
+    assert.deepEqual(errors, []);
+    await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
+  } catch (error) {
+    console.error(errors, await page?.locator("body").innerText());
+    throw error;
+  } finally {
+    await browser.close();
+  }
+}
+
+main();

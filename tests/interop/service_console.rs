@@ -1,0 +1,131 @@
+//! Tests the service's console by driving it with Chromium. The steps are in `node/service-console.js`.
+//!
+//! The console is mounted in a router whose other routes let the script send messages and repair the payment gateway.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use axum::extract::{Path, State};
+use axum::routing::post;
+use axum::{Json, Router};
+use corriere::prelude::*;
+use corriere_tests::admin_client::with_console;
+use corriere_tests::application_helpers::application_builder;
+use serde_json::Value;
+use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
+
+const CONFIG: &str = "
+management.console_token = 'correct-horse-battery'
+[broker]
+name = 'service-console'
+persistent = false
+policies.archive = { queue = 'archive', max_messages = 1 }
+";
+
+static IS_GATEWAY_UP: AtomicBool = AtomicBool::new(false);
+static IS_ANYONE_AT_HOME: AtomicBool = AtomicBool::new(false);
+
+#[jms_listener(
+    topic = "orders",
+    durable = true,
+    shared = true,
+    concurrency = "2-4",
+    redelivery(maximum_redeliveries = 0)
+)]
+async fn charge_order(order: Value, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
+    let (id, customer) = (&order["id"], &order["customer"]);
+    ensure!(customer.is_object(), "{} is not a customer", customer.as_str().unwrap_or("null"));
+    let can_pay = order["payment"] != "card" || IS_GATEWAY_UP.load(Ordering::Relaxed);
+    ensure!(can_pay, "payment gateway returned HTTP 503 for order {id}");
+    tokio::time::sleep(Duration::from_millis(order["millis"].as_u64().unwrap_or(0))).await;
+    template.convert_and_send_to("receipts", &order).await?;
+    Ok(())
+}
+
+/// The second subscriber, which a retry must not reach.
+#[jms_listener(topic = "orders", durable = true, shared = true)]
+async fn count_order(_order: Value) {}
+
+#[jms_listener(queue = "receipts", concurrency = "2-2", redelivery(initial_delay = "10m"))]
+async fn mail_receipt(order: Value) -> anyhow::Result<()> {
+    if order["bounces"] == true {
+        return Err(std::io::Error::other("451 mailbox busy")).context("cannot send the receipt");
+    }
+    tokio::time::sleep(Duration::from_millis(order["mail_millis"].as_u64().unwrap_or(0))).await;
+    Ok(())
+}
+
+/// Sends more than the queue holds, so that a row of the outbox fails.
+#[corriere::scheduled(cron = "0 3 29 2 *")]
+async fn archive_orders(_inbox: Inbox, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
+    template.to("archive").convert_and_send_batch(&["January", "February"]).await.map(drop)
+}
+
+#[derive(Serialize, Deserialize)]
+enum Parcel {
+    Packed,
+    Delivered,
+}
+
+#[corriere::saga(header = "parcel")]
+impl Parcel {
+    #[start(queue = "parcels")]
+    async fn packed(saga: &mut Saga<Self>) -> Self {
+        saga.timeout(Self::OVERDUE, Duration::from_hours(48));
+        Self::Packed
+    }
+
+    #[on(queue = "deliveries")]
+    async fn delivered(&mut self) -> Result<(), ListenerError> {
+        if !IS_ANYONE_AT_HOME.swap(true, Ordering::Relaxed) {
+            return Err(ListenerError::dead_letter("nobody is at home"));
+        }
+        *self = Self::Delivered;
+        Ok(())
+    }
+
+    #[timeout]
+    async fn overdue(&self) {}
+}
+
+async fn send(
+    State(template): State<JmsTemplate>,
+    Path(destination): Path<String>,
+    Json(bodies): Json<Vec<Value>>,
+) {
+    for body in bodies {
+        let parcel = body["parcel"].as_str().unwrap_or_default();
+        template.to(destination.as_str()).property("parcel", parcel).convert_and_send(&body).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn developer_retries_one_cause_and_opens_every_page_of_the_console() {
+    let directory = tempfile::tempdir().unwrap();
+    let listeners =
+        [charge_order::DEF, count_order::DEF, mail_receipt::DEF, archive_orders::DEF, Parcel::DEFS];
+    let builder = application_builder(CONFIG).listeners(listeners);
+    let builder =
+        builder.set("data_sources.db.url", format!("sqlite:{}/shop.db", directory.path().display()));
+    let app = builder.start().await.unwrap();
+    let empty =
+        with_console(application_builder("management.console_read_only = true")).start().await.unwrap();
+
+    let router = Router::new()
+        .route("/send/{destination}", post(send))
+        .route("/repair", post(async || IS_GATEWAY_UP.store(true, Ordering::Relaxed)))
+        .nest_service("/ops/messaging", corriere::console::router(&app))
+        .with_state(app.template().unwrap());
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let urls = [format!("http://{}", socket.local_addr().unwrap()), empty.management_url().unwrap()];
+    let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/service-console.js");
+    assert!(Command::new("node").arg(script).args(urls).status().unwrap().success());
+    app.stop().await;
+    empty.stop().await;
+}
