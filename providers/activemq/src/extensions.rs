@@ -329,7 +329,7 @@ impl ConsumerExtensions {
             NON_BLOCKING => overrides.non_blocking = Some(parse_bool(value)?),
             LISTENER_ID => overrides.listener = Some(truncate(&unescape_option(value)).into()),
             DEAD_LETTER_QUEUE => {
-                let queue = corriere_core::Destination::queue(&unescape_option(value));
+                let queue = Destination::queue(&unescape_option(value));
                 overrides.dead_letter_queue = Some(queue.map_err(|_| "the name of a queue")?.into());
             }
             RETRY_SCOPE => {

@@ -209,7 +209,7 @@ async fn partition_that_stays_continues_while_one_that_moves_waits_for_a_long_jo
     create_topics(&["jobs"], 2).await;
     let first = start(&url(""), listener("first")).await;
     let send = |partition: i32, number: u32| {
-        fill("jobs", partition, [(format!("{partition}.{number}"), number)].into_iter())
+        fill("jobs", partition, [(format!("{partition}.{number}"), number)].into_iter());
     };
     send(0, LONG_JOB);
     send(1, LONG_JOB);
