@@ -48,12 +48,13 @@ impl Cache {
         entry.get_or_init(|| self.look_up(id)).await.result.clone()
     }
 
-    /// Returns the result of the last lookup. Unless that is a schema, it starts another for the caller's next attempt.
+    /// Returns the result of the last lookup. If the registry has not answered, this starts another, for a caller that
+    /// does not fetch, such as a user's converter around this one.
     pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
         let known = self.entries.lock().get(&id).and_then(|entry| Some(entry.get()?.result.clone()));
         let result =
             known.unwrap_or_else(|| Err(Failure::Unreachable(format!("schema {id} is being looked up"))));
-        if result.is_err()
+        if matches!(result, Err(Failure::Unreachable(_) | Failure::Denied(_)))
             && let Ok(runtime) = Handle::try_current()
         {
             let cache = Arc::clone(self);

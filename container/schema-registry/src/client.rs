@@ -187,16 +187,18 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a `GET`, or a `POST` of `body`, to the first node that answers.
+    /// Sends a `GET`, or a `POST` of `body`, to one node after the other. A node can lag behind the one that has just
+    /// registered a schema, so even a refusal is not final while other nodes are left.
     fn call<T: DeserializeOwned>(&self, path: &str, body: Option<&str>) -> Result<T, Failure> {
-        let mut reasons = Vec::new();
+        let (mut reasons, mut refusal) = (Vec::new(), None);
         for url in &self.urls {
             match self.call_node(url, path, body) {
                 Err(Failure::Unreachable(reason)) => reasons.push(reason),
+                Err(failure @ Failure::Refused(_)) => refusal = Some(failure),
                 result => return result,
             }
         }
-        Err(Failure::Unreachable(reasons.join("; ")))
+        Err(refusal.unwrap_or_else(|| Failure::Unreachable(reasons.join("; "))))
     }
 
     fn call_node<T: DeserializeOwned>(

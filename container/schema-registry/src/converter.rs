@@ -40,11 +40,12 @@ impl RegistryConverter {
 impl MessageConverter for RegistryConverter {
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
         let json = serde_json::to_value(value).map_err(ConversionError::write)?;
-        if json.is_null() {
+        let name = serialized_name(value);
+        if json.is_null() && name.is_none() {
             // A tombstone has no schema.
             return Ok(Message::new(Body::Empty));
         }
-        let writer = self.writers.of_type(serialized_name(value))?;
+        let writer = self.writers.of_type(name)?;
         if self.is_test {
             if let Some(file) = &writer.file {
                 file.schema.write(&json, &mut Vec::new()).map_err(ConversionError::write)?;

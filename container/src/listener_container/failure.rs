@@ -43,6 +43,10 @@ pub(super) async fn resolve(
     if is_interrupted || is_batch {
         return describe(error, is_interrupted);
     }
+    // An error handler that dead-letters whatever cannot be converted would empty the queue while a registry is down.
+    if error.is_outage() && error.source().is::<ConversionError>() {
+        return describe(error, false);
+    }
     if let Some(handler) = handler {
         match catch_panic(|| handler.on_error(&error, invocation)).await {
             Ok(disposition) => error = error.with_disposition(disposition),

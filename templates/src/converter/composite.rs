@@ -46,8 +46,8 @@ impl MessageConverter for CompositeConverter {
         for converter in &self.converters {
             match converter.to_message(value) {
                 Ok(message) => return Ok(message),
-                // An outage must not change the format.
-                Err(error @ ConversionError::Unavailable { .. }) => return Err(error),
+                // Neither an outage nor a value that breaks its schema may put another format on the topic.
+                Err(error) if converter.schemas().is_some() => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }

@@ -1,6 +1,7 @@
 //! The template's request/reply operations.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::{Message, Session};
 use serde::Serialize;
@@ -11,6 +12,8 @@ use super::send::transmit;
 use super::session_pool::Purpose;
 use super::{Carries, JmsTemplate, Propagation, RepliesWith, SendBuilder, TemplateError};
 use crate::requests::{AwaitGuard, failure_reason};
+
+const SCHEMA_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl JmsTemplate {
     /// Sends a copy of `request` to the default destination and waits for the reply.
@@ -94,7 +97,14 @@ impl<D> SendBuilder<'_, D> {
         let (template, converter) = (self.template, self.template.message_converter());
         let request = Arc::new(converter.encode(request)?);
         let reply = self.request(request).await?;
-        template.fetch_schema(&reply).await?;
+        // The responder has done its work, so the reply is worth waiting for its schema.
+        let start = Instant::now();
+        while let Err(error) = template.fetch_schema(&reply).await {
+            if start.elapsed() >= template.settings.reply_timeout {
+                return Err(error.into());
+            }
+            tokio::time::sleep(SCHEMA_RETRY_DELAY).await;
+        }
         Ok(converter.decode(&reply)?)
     }
 

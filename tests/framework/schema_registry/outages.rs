@@ -1,5 +1,6 @@
 //! A registry that does not answer is back pressure.
 
+use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_tests::client_helpers::wait_until;
@@ -10,6 +11,15 @@ use super::{Order, builder, framed, order, send, take, take_value, write_orders}
 
 const COMPONENT: &str = "message_converters.avro";
 
+struct GiveUp;
+
+#[async_trait]
+impl ErrorHandler for GiveUp {
+    async fn on_error(&self, _: &ListenerError, _: &Invocation) -> Disposition {
+        Disposition::DeadLetter
+    }
+}
+
 /// Returns a listener that would dead-letter a message if one attempt were counted.
 fn without_retries(listener: ListenerDef) -> ListenerDef {
     listener.queue("in").set("send_to", "out").set("redelivery.maximum_redeliveries", "0")
@@ -19,7 +29,12 @@ fn without_retries(listener: ListenerDef) -> ListenerDef {
 async fn messages_wait_in_order_without_losing_an_attempt() {
     let registry = StandIn::start();
     let listener = ListenerDef::new("numbers", async |number: i64| Message::from_text(number.to_string()));
-    let app = builder(&registry.url, "").add_listener(without_retries(listener)).start().await.unwrap();
+    let app = builder(&registry.url, "")
+        .error_handler(GiveUp)
+        .add_listener(without_retries(listener))
+        .start()
+        .await
+        .unwrap();
     let health = || app.health().liveness().components[COMPONENT].clone();
     let faults: [fn(&mut State); 4] = [
         |state| state.is_down = true,
@@ -95,4 +110,13 @@ async fn template_that_lacks_its_schema_costs_its_caller_no_attempt() {
 
     registry.state().is_down = false;
     assert_eq!(take_value::<Order>(&app, "out").await, order());
+}
+
+#[tokio::test]
+async fn schema_that_one_node_lacks_is_asked_of_the_next() {
+    let (lagging, leader) = (StandIn::start(), StandIn::start());
+    let id = leader.add("numbers", &json!("long"));
+    let app = builder(&format!("{},{}", lagging.url, leader.url), "").start().await.unwrap();
+    send(&app, "numbers", &framed(id, &[2])).await;
+    assert_eq!(take_value::<i64>(&app, "numbers").await, 1);
 }

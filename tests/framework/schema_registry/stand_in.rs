@@ -39,6 +39,7 @@ impl StandIn {
     pub(super) fn start_with_tls(pem: &str) -> Self {
         let (chain, key) =
             (CertificateDer::from_pem_file(pem).unwrap(), PrivateKeyDer::from_pem_file(pem).unwrap());
+        #[expect(deprecated, reason = "the client also uses ring, which builds much faster than aws-lc")]
         let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = Arc::new(config.with_single_cert(vec![chain], key).unwrap());

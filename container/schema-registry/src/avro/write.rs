@@ -134,7 +134,7 @@ fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
         | Schema::LocalTimestampMillis
         | Schema::LocalTimestampMicros
         | Schema::LocalTimestampNanos => Value::Long(json.as_i64()?),
-        Schema::Float => Value::Float(json.as_f64()? as f32),
+        Schema::Float => Value::Float(Some(json.as_f64()? as f32).filter(|number| number.is_finite())?),
         Schema::Double => Value::Double(json.as_f64()?),
         Schema::String => Value::String(json.as_str()?.to_owned()),
         Schema::Uuid(_) => Value::Uuid(json.as_str()?.parse().ok()?),

@@ -25,6 +25,8 @@ pub(crate) const MECHANISM: &str = "OAUTHBEARER";
 
 /// The least time between two requests for a token.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The limit on that time, which doubles with each failure.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The time after which a token is replaced if it does not tell its lifetime, like those of Amazon MSK.
 const OPAQUE_TOKEN_INTERVAL: Duration = Duration::from_secs(30);
 /// The bounds of the lifetime that librdkafka is told. It only determines when librdkafka asks again.
@@ -49,9 +51,27 @@ struct State {
     renew_at: Instant,
     /// Why the last renewal has failed.
     failure: Option<ProviderError>,
+    retry_delay: Duration,
+    /// Whether Kafka has rejected `token`.
+    is_rejected: bool,
 }
 
 impl State {
+    fn empty() -> Self {
+        Self {
+            token: None,
+            expires_at: None,
+            renew_at: Instant::now(),
+            failure: None,
+            retry_delay: RETRY_DELAY,
+            is_rejected: false,
+        }
+    }
+
+    fn needs_new_token(&self) -> bool {
+        self.is_rejected || !self.has_valid_token()
+    }
+
     fn has_valid_token(&self) -> bool {
         self.token.is_some() && self.expires_at.is_none_or(|time| Instant::now() < time)
     }
@@ -67,8 +87,8 @@ impl Tokens {
             return Err(ProviderError::Security { reason: reason.to_owned() });
         }
         let tokens = Self::shared(endpoint, login);
-        let has_valid_token = tokens.state.lock().has_valid_token();
-        if !has_valid_token {
+        let needs_new_token = tokens.state.lock().needs_new_token();
+        if needs_new_token {
             tokens.renew_if_due().await?;
         }
         Ok(tokens)
@@ -90,12 +110,7 @@ impl Tokens {
         let tokens = Arc::new(Self {
             endpoint: endpoint.clone(),
             login: login.clone(),
-            state: Mutex::new(State {
-                token: None,
-                expires_at: None,
-                renew_at: Instant::now(),
-                failure: None,
-            }),
+            state: Mutex::new(State::empty()),
             renewing: tokio::sync::Mutex::default(),
         });
         in_use.push(Arc::downgrade(&tokens));
@@ -114,7 +129,10 @@ impl Tokens {
 
     /// Reports that Kafka has rejected the token, for example because its signing key has been withdrawn.
     pub(crate) fn on_rejected(&self) {
-        self.state.lock().renew_at = Instant::now();
+        let mut state = self.state.lock();
+        if !std::mem::replace(&mut state.is_rejected, true) {
+            state.renew_at = Instant::now();
+        }
     }
 
     /// Fails only if no valid token is left.
@@ -142,14 +160,15 @@ impl Tokens {
                     token: Some(token),
                     expires_at: lifetime.map(|lifetime| now + lifetime),
                     renew_at: now + interval.max(RETRY_DELAY),
-                    failure: None,
+                    ..State::empty()
                 };
             }
             Err(error) => {
                 if state.failure.is_none() && state.has_valid_token() {
                     tracing::warn!(%error, "cannot renew the token for Kafka; using the current one until it expires");
                 }
-                state.renew_at = now + RETRY_DELAY;
+                state.renew_at = now + state.retry_delay;
+                state.retry_delay = MAX_RETRY_DELAY.min(2 * state.retry_delay);
                 state.failure = Some(error);
             }
         }
