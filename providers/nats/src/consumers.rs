@@ -140,12 +140,14 @@ impl Consumer {
         let pull =
             connection.request(self.pull_subject(), HeaderMap::new(), Bytes::from_static(b"{")).await?;
         let ack = connection.request(self.ack_subject(1), HeaderMap::new(), AckKind::Progress.into()).await?;
-        if let Err(failure) = pull.wait().await
+        // A refusal that nobody waits for would end the connection.
+        let (pull, ack) = (pull.wait().await, ack.wait().await);
+        if let Err(failure) = pull
             && failure.is_denied()
         {
             return Err(failure);
         }
-        if ack.wait().await.is_err_and(|failure| failure.is_denied()) {
+        if ack.is_err_and(|failure| failure.is_denied()) {
             return Err(may_not_publish(&format!("$JS.ACK.{}.{}.>", self.stream, self.name)).into());
         }
         Ok(())

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_nats::ServerAddr;
@@ -39,6 +41,9 @@ pub(crate) struct Endpoint {
     pub(crate) replicas: Option<usize>,
     /// The time after which a new consumer redelivers the messages of a process that has crashed.
     pub(crate) ack_wait: Duration,
+    /// Whether a connection has learned that the user may not publish to its own inbox. The server logs each attempt, and
+    /// every readiness check opens a connection.
+    pub(crate) is_echo_denied: Arc<AtomicBool>,
 }
 
 impl Endpoint {
@@ -75,6 +80,7 @@ impl Endpoint {
             creates_streams: true,
             replicas: None,
             ack_wait: Duration::from_secs(30),
+            is_echo_denied: Arc::default(),
         };
         for (name, value) in options {
             if let Err(expected) = endpoint.set_option(&name, &value) {

@@ -101,6 +101,6 @@ impl Link for NatsLink {
     async fn close(&self) {
         self.temporary_queues.lock().clear();
         // When its client is dropped, `async-nats` discards what it has not written.
-        _ = self.connection.round_trip().await;
+        _ = self.connection.flush().await;
     }
 }

@@ -73,10 +73,13 @@ impl Connection {
         let connection = Arc::new(Self { endpoint, context, client, inbox, counter, replies });
         let inbox = connection.subscribe(format!("{}.*", connection.inbox)).await?;
         // The server reports a refused subscription only now, and the echo must exist by then to be told.
-        let echo = connection.send_echo().await?;
+        let echo = if connection.can_echo() { Some(connection.send_echo().await?) } else { None };
         connection.context.spawn(connection.replies.clone().dispatch(inbox));
         connection.context.spawn(Arc::clone(&connection).watch(events));
-        wait_for_echo(echo).await.map_err(|failure| connection.error("cannot receive replies", failure))?;
+        if let Some(echo) = echo {
+            let echoed = connection.wait_for_echo(echo).await;
+            echoed.map_err(|failure| connection.error("cannot receive replies", failure))?;
+        }
         Ok(connection)
     }
 
@@ -171,7 +174,34 @@ impl Connection {
 
     /// Waits until the server has processed what was sent so far. `Client::flush` only writes to the socket.
     pub(crate) async fn round_trip(&self) -> Result<(), Failure> {
-        wait_for_echo(self.send_echo().await?).await
+        self.wait_for_echo(self.send_echo().await?).await
+    }
+
+    /// Waits until what was sent so far is safe from the end of the connection.
+    pub(crate) async fn flush(&self) -> Result<(), Failure> {
+        if self.can_echo() {
+            return self.round_trip().await;
+        }
+        match timeout(RECONNECT_TIMEOUT, self.client.flush()).await {
+            Ok(Ok(())) => Ok(()),
+            _ => Err(Failure::TimedOut),
+        }
+    }
+
+    fn can_echo(&self) -> bool {
+        !self.endpoint.is_echo_denied.load(Ordering::Relaxed)
+    }
+
+    /// A refusal of the echo shows as well as the echo itself that the server has come so far.
+    async fn wait_for_echo(&self, echo: Reply) -> Result<(), Failure> {
+        match echo.wait().await {
+            Ok(_) => {}
+            Err(failure) if failure.is_denied() => {
+                self.endpoint.is_echo_denied.store(true, Ordering::Relaxed)
+            }
+            Err(failure) => return Err(failure),
+        }
+        Ok(())
     }
 
     async fn send_echo(&self) -> Result<Reply, ProviderError> {
@@ -223,14 +253,6 @@ impl Connection {
             _ if failure.is_transient() => self.endpoint.unreachable(format!("{object}: {failure}")),
             _ => rejected(format!("{object}: {failure}")),
         }
-    }
-}
-
-/// A refusal of the echo shows as well as the echo itself that the server has come so far.
-async fn wait_for_echo(echo: Reply) -> Result<(), Failure> {
-    match echo.wait().await {
-        Err(failure) if !failure.is_denied() => Err(failure),
-        _ => Ok(()),
     }
 }
 

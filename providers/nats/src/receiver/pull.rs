@@ -294,7 +294,7 @@ impl PullReceiver {
             }
             self.tasks.shutdown().await;
             // Another connection must not find the subscription in use after this.
-            self.consumer.connection.round_trip().await
+            self.consumer.connection.flush().await
         };
         if let Err(failure) = result {
             tracing::warn!(consumer = self.consumer.name, %failure, "cannot close a NATS consumer");
