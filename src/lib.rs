@@ -39,8 +39,9 @@
 //! | Send in a database transaction | `sql` (feature `postgres`, `mysql` or `sqlite`) |
 //! | Run a business process across several messages | [`saga`] |
 //! | Run a function every night or every few seconds | [`scheduled`] |
-//! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
 //! | Watch the service and act on it in a browser | `console` (feature `console`) |
+//! | List, retry and discard dead letters | [`dead_letters`] |
+//! | Check health and inspect queues | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 //! | Support another broker | `provider` and `conformance` (features of the same names) |
 
@@ -64,6 +65,7 @@ pub mod conformance;
 #[cfg(feature = "console")]
 pub mod console;
 pub mod core;
+pub mod dead_letters;
 mod features;
 pub mod listener;
 pub mod listener_container;

@@ -7,7 +7,7 @@ use corriere_core::nearest::nearest;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
-use corriere_core::{Clock, Destination, DestinationKind, Message, Xid};
+use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
 use corriere_store::{Backup, BackupError, LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use tokio::runtime::Handle;
 
@@ -446,6 +446,14 @@ impl Provider for Broker {
         }
         let pending = |queue: Destination| self.counts(&queue).unwrap_or_default().pending;
         (!destination.is_wildcard()).then(|| destination.members().map(pending).sum())
+    }
+
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        self.0.query(|machine| machine.dead_letter_queues(source))
+    }
+
+    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+        self.0.query(|machine| machine.redelivery_policy(destination))
     }
 
     async fn connect(

@@ -5,6 +5,7 @@ pub mod application;
 pub mod asyncapi;
 pub mod beans;
 pub mod config;
+pub mod dead_letters;
 #[doc(hidden)]
 pub mod harness;
 pub mod job;

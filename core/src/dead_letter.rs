@@ -1,26 +1,92 @@
-//! Builds dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
+//! Builds and reads dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
+
+use std::str::FromStr;
 
 use crate::destination::{Destination, DestinationError, DestinationKind};
-use crate::message::{DELIVERY_TIME, DUPLICATE_ID, Message, NativeRecord, REPLACE_KEY, Value};
-use crate::provider::{Cause, ProviderError};
+use crate::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value};
+use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
 
 const MAX_CAUSE_BYTES: usize = 4 * 1024;
+const MAX_GROUP_CHARS: usize = 200;
 
-const CAUSE: &str = "dlqDeliveryFailureCause";
-const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
+/// Name of the property that holds the error message.
+pub const CAUSE: &str = "dlqDeliveryFailureCause";
+/// Name of the property that holds the URI of the destination in which a message has failed.
+pub const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
 /// The original expiration has our name and ActiveMQ's.
 const ORIGINAL_EXPIRATION: [&str; 2] = ["dlqOriginalExpiration", "originalExpiration"];
 const ORIGINAL_TOPIC: &str = "dlqOriginalTopic";
 const ORIGINAL_PARTITION: &str = "dlqOriginalPartition";
 const ORIGINAL_OFFSET: &str = "dlqOriginalOffset";
 const ORIGINAL_TIMESTAMP: &str = "dlqOriginalTimestamp";
-const LISTENER: &str = "dlqListener";
+/// Name of the property that holds the id of the listener that has given up on a message.
+pub const LISTENER: &str = "dlqListener";
 /// Name of the property that holds the name of the topic subscription in which a message has failed.
 pub const SUBSCRIPTION: &str = "dlqSubscription";
-const TIME: &str = "dlqTime";
+/// Name of the property that holds the client id of that subscription, if it is durable and not shared.
+pub const CLIENT_ID: &str = "dlqClientId";
+const CONSUMER_GROUP: &str = "dlqConsumerGroup";
+/// Name of the property that holds the time of the failure, in milliseconds since the Unix epoch.
+pub const TIME: &str = "dlqTime";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
+/// The id of the latest retry in which a letter has failed again, and its failures in that retry. A send does not keep
+/// `JMSXDeliveryCount`.
+const RETRY: &str = "dlqRetry";
+const ATTEMPTS: &str = "dlqAttempts";
+
+/// Tells one reader of a destination from the others. Several can fail on one message, and share a dead-letter queue.
+#[derive(Clone, Debug, Default)]
+pub struct Subscriber {
+    subscription: Option<String>,
+    client_id: Option<String>,
+    consumer_group: Option<String>,
+}
+
+impl Subscriber {
+    /// Describes a consumer of the subscription `kind`, on a connection with `client_id`.
+    #[must_use]
+    pub fn new(kind: &SubscriptionKind, client_id: Option<&str>, consumer_group: Option<&str>) -> Self {
+        Self {
+            subscription: kind.name().map(ToString::to_string),
+            client_id: kind.durable_name().and(client_id).map(str::to_owned),
+            consumer_group: consumer_group.map(str::to_owned),
+        }
+    }
+
+    /// Returns whether the consumer has a subscription with a name.
+    #[must_use]
+    pub fn has_subscription(&self) -> bool {
+        self.subscription.is_some()
+    }
+
+    /// Returns the properties of this subscriber's letters.
+    pub fn properties(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        self.parts().into_iter().filter_map(|(name, value)| Some((name, value?)))
+    }
+
+    /// Records this subscriber in a letter from [`build`].
+    pub fn sign(&self, letter: &mut Message) {
+        for (name, value) in self.properties() {
+            letter.properties_mut_unchecked().set_unchecked(name, value.into());
+        }
+    }
+
+    /// Returns whether this subscriber has [signed](Self::sign) `letter`.
+    #[must_use]
+    pub fn is_named_by(&self, letter: &Message) -> bool {
+        self.parts().into_iter().all(|(name, value)| text(letter, name) == value)
+    }
+
+    fn parts(&self) -> [(&'static str, Option<&str>); 3] {
+        [
+            (SUBSCRIPTION, self.subscription.as_deref()),
+            (CLIENT_ID, self.client_id.as_deref()),
+            (CONSUMER_GROUP, self.consumer_group.as_deref()),
+        ]
+    }
+}
 
 /// Returns the dead-letter queue of `source`, unless a consumer or the broker's configuration names another.
 ///
@@ -66,10 +132,8 @@ pub fn build(
         set_origin(&mut letter, source, message.native_record());
     }
     remove_send_instructions(&mut letter);
+    set_failure(&mut letter, &cause.text, DELIVERY_COUNT, failures, now);
     let properties = letter.properties_mut_unchecked();
-    properties.set_unchecked(CAUSE, cause.text[..cause.text.floor_char_boundary(MAX_CAUSE_BYTES)].into());
-    properties.set_unchecked(TIME, millis(now));
-    properties.set_unchecked(DELIVERY_COUNT, Value::Int(failures.try_into().unwrap_or(i32::MAX)));
     if let Some(listener) = cause.listener.as_deref() {
         properties.set_unchecked(LISTENER, listener.into());
     }
@@ -79,6 +143,26 @@ pub fn build(
         }
     }
     letter
+}
+
+/// Records that `letter` has failed `failures` times in the retry with the id `retry`. It keeps its origin.
+pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u32, now: Timestamp) {
+    letter.properties_mut_unchecked().remove(DELIVERY_COUNT);
+    set_failure(letter, cause, ATTEMPTS, failures, now);
+    letter.properties_mut_unchecked().set_unchecked(RETRY, retry.into());
+}
+
+/// Returns whether `letter` has [failed again](record_retry) in the retry with the id `retry`.
+#[must_use]
+pub fn is_from(letter: &Message, retry: &str) -> bool {
+    text(letter, RETRY) == Some(retry)
+}
+
+fn set_failure(letter: &mut Message, cause: &str, counter: &'static str, failures: u32, now: Timestamp) {
+    let properties = letter.properties_mut_unchecked();
+    properties.set_unchecked(CAUSE, cause[..cause.floor_char_boundary(MAX_CAUSE_BYTES)].into());
+    properties.set_unchecked(TIME, millis(now));
+    properties.set_unchecked(counter, Value::Int(failures.try_into().unwrap_or(i32::MAX)));
 }
 
 fn set_origin(letter: &mut Message, source: &Destination, record: Option<&NativeRecord>) {
@@ -99,11 +183,101 @@ fn set_origin(letter: &mut Message, source: &Destination, record: Option<&Native
 
 /// Removes the properties with which [`build`] describes a failure.
 pub fn remove_failure(message: &mut Message) {
-    let failure = [CAUSE, ORIGINAL_DESTINATION, LISTENER, SUBSCRIPTION, TIME, DELIVERY_COUNT];
-    let position = [ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ORIGINAL_TIMESTAMP];
-    for name in failure.into_iter().chain(position).chain(ORIGINAL_EXPIRATION) {
+    for name in failure_properties() {
         message.properties_mut_unchecked().remove(name);
     }
+}
+
+fn failure_properties() -> impl Iterator<Item = &'static str> {
+    let failure = [CAUSE, ORIGINAL_DESTINATION, TIME, DELIVERY_COUNT, RETRY, ATTEMPTS];
+    let consumer = [LISTENER, SUBSCRIPTION, CLIENT_ID, CONSUMER_GROUP];
+    let position = [ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ORIGINAL_TIMESTAMP];
+    failure.into_iter().chain(consumer).chain(position).chain(ORIGINAL_EXPIRATION)
+}
+
+/// Returns the message that has become `letter`, as its consumer got it from `origin`. It never expires.
+#[must_use]
+pub fn restore(letter: &Message, origin: &Destination) -> Message {
+    let mut message = letter.clone();
+    remove_failure(&mut message);
+    message.properties_mut_unchecked().remove(GROUP_FIRST);
+    message.headers_mut().expiration = None;
+    message.headers_mut().destination = Some(origin.clone());
+    if let Some(copy) = letter.native_record() {
+        match original_record(letter, copy) {
+            Some(record) => message.set_native_record(record),
+            None => message.set_amqp_sections(None),
+        }
+    }
+    message
+}
+
+/// Returns the record of which `copy`, the record of `letter`, was made.
+fn original_record(letter: &Message, copy: &NativeRecord) -> Option<NativeRecord> {
+    let mut record = NativeRecord::new(
+        text(letter, ORIGINAL_TOPIC)?.into(),
+        number(letter, ORIGINAL_PARTITION),
+        number(letter, ORIGINAL_OFFSET)?,
+        number(letter, ORIGINAL_TIMESTAMP).map(Timestamp),
+        copy.key(),
+    );
+    for (name, value) in copy.headers() {
+        if !failure_properties().any(|added| added == name) {
+            record.push_header(name, value);
+        }
+    }
+    Some(record)
+}
+
+/// Returns why `letter` has failed.
+#[must_use]
+pub fn cause(letter: &Message) -> &str {
+    text(letter, CAUSE).unwrap_or("no cause recorded")
+}
+
+/// Returns the first line of the [`cause`] with its ids masked, which similar failures have in common.
+#[must_use]
+pub fn cause_group(letter: &Message) -> String {
+    mask_ids(cause(letter))
+}
+
+/// Returns when `letter` has failed, if that was recorded.
+#[must_use]
+pub fn failed_at(letter: &Message) -> Option<Timestamp> {
+    number(letter, TIME).map(Timestamp)
+}
+
+/// Returns how often `letter` has failed before it was given up, if that was recorded.
+#[must_use]
+pub fn attempts(letter: &Message) -> Option<u32> {
+    number(letter, ATTEMPTS).or_else(|| number(letter, DELIVERY_COUNT))
+}
+
+fn text<'a>(letter: &'a Message, name: &str) -> Option<&'a str> {
+    letter.properties().get(name)?.as_str()
+}
+
+/// Also reads a number that a broker has turned into text.
+fn number<T: FromStr>(letter: &Message, name: &str) -> Option<T> {
+    letter.properties().get(name)?.to_string().parse().ok()
+}
+
+/// Masks the ids in a failure cause, so that causes that differ only in an id are grouped together.
+///
+/// Each word that contains a digit is replaced with `#`. Status codes such as `HTTP 503` are kept, because
+/// they distinguish temporary from permanent failures.
+fn mask_ids(cause: &str) -> String {
+    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@".contains(character);
+    let (mut masked, mut previous) = (String::new(), "");
+    for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
+        let word = part.trim_end_matches(is_separator);
+        let is_status =
+            ["http", "smtp", "status", "code", "error"].iter().any(|it| it.eq_ignore_ascii_case(previous));
+        let is_id = word.contains(|it: char| it.is_ascii_digit()) && !(is_status && word.len() <= 3);
+        masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
+        previous = if word.is_empty() { previous } else { word };
+    }
+    masked.chars().take(MAX_GROUP_CHARS).collect()
 }
 
 /// Removes the properties that a broker has acted on when `message` was sent. It would delay a copy of the message again,
@@ -121,6 +295,18 @@ fn millis(time: Timestamp) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ids_and_durations_are_masked_but_status_codes_are_kept() {
+        for (cause, expected) in [
+            ("order 503 not found\n  at line 7", "order # not found"),
+            ("no cart `0b9e-aaaa-77`: give up", "no cart `#`: give up"),
+            ("expired 1.25µs ago", "expired # ago"),
+            ("transient error (451) for u7@example.org", "transient error (451) for #"),
+        ] {
+            assert_eq!(mask_ids(cause), expected);
+        }
+    }
 
     #[test]
     fn letter_describes_only_its_latest_failure_and_is_not_delayed_or_deduplicated() {

@@ -20,6 +20,7 @@ mod concurrency;
 mod conformance;
 mod connect;
 mod consumer_crash;
+mod dead_letter_api;
 mod dead_letters;
 mod deployments;
 mod durable;

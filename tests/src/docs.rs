@@ -87,6 +87,9 @@ mod missing_messages {}
 #[doc = include_str!("../../docs/guide/errors.md")]
 mod errors {}
 
+#[doc = include_str!("../../docs/guide/dead-letters.md")]
+mod dead_letters {}
+
 #[doc = include_str!("../../docs/guide/middleware.md")]
 mod middleware {}
 

@@ -194,7 +194,7 @@ impl QueueHandle {
     }
 
     /// Moves the dead letters that match `filter` back to their original destination. If the destination is a
-    /// topic, every current subscriber receives the message again.
+    /// topic, only the durable subscription in which the message has failed receives it. Without one, the message stays.
     ///
     /// Each message is enqueued at the tail of its destination. Its delivery count is reset, and its
     /// dead-letter properties and original expiration are removed.

@@ -26,7 +26,12 @@ pub(crate) enum OnStored {
     DeadLetter { routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
     /// Enqueue a message that an admin request moved or copied. For a move, `source` is the entry removed
     /// from the original queue. For a copy, it is `None`.
-    AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
+    AdminTransfer {
+        request: RequestId,
+        routed: RoutedMessage,
+        source: Option<Box<RemovedEntry>>,
+        audience: Audience,
+    },
     /// Enqueue a message that an admin request imported.
     Import { request: RequestId, routed: RoutedMessage, duplicate_key: Option<Box<DuplicateKey>> },
     /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next delivery time
@@ -121,4 +126,13 @@ impl Continuation for OnStored {
             _ => false,
         }
     }
+}
+
+/// Who gets a message that an operator has put on a destination.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Audience {
+    /// Whoever a send would reach.
+    All,
+    /// Only the durable subscriptions that it has been routed to. It is not published.
+    Copies,
 }

@@ -2,6 +2,7 @@
 //!
 //! The crate registers itself with the container as an extension, so linking it is enough.
 
+mod dead_letters;
 mod extension;
 mod inbox;
 mod outbox;

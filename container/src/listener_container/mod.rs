@@ -18,14 +18,17 @@ mod error;
 mod failure;
 #[doc(hidden)]
 pub mod inspection;
+mod loopback;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod observer;
+mod offers;
 mod pool;
 mod recorder;
 mod registry;
 mod reply;
 mod report;
+mod retry;
 mod settings;
 mod settler;
 mod shared;
@@ -40,6 +43,7 @@ pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryReport, SlowListener};
 pub(crate) use registry::ContainerSet;
 pub use registry::ListenerRegistry;
+pub(crate) use retry::Retry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};
 

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::chain::Chain;
 use super::connector::Connector;
+use super::offers::Offers;
 use super::pool::{Pool, Summary};
 use super::recorder::Recorder;
 use super::{ContainerSettings, ContainerState, StopReport};
@@ -27,6 +28,7 @@ pub(super) struct Shared {
     pub(super) connector: Connector,
     pub(super) counters: Counters,
     pub(super) recorder: Recorder,
+    pub(super) offers: Offers,
     #[cfg(feature = "metrics")]
     pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
@@ -80,6 +82,7 @@ impl Shared {
             connector,
             counters: Counters::default(),
             recorder: Recorder::new(settings.clock.clone()),
+            offers: Offers::default(),
             state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),

@@ -17,8 +17,8 @@ use super::chain::Chain;
 use super::pool::{Pool, Summary};
 use super::settler::Settler;
 use super::shared::Shared;
-use super::window::{Gathered, Window, WorkerMachine};
-use super::{ContainerSettings, ContainerState, dispatch, drain, report};
+use super::window::{Gathered, Window, WorkerMachine, deliveries_of};
+use super::{ContainerSettings, ContainerState, dispatch, drain, report, retry};
 use crate::listener::{AckMode, Shutdown};
 use crate::middleware::Pause;
 use crate::settlement::interrupted;
@@ -89,6 +89,8 @@ enum State {
     Gathering(Delivery),
     /// Handles this message, or the batch that begins with it.
     Handling(Delivery, Gathered),
+    /// Handles a dead letter that is being retried, if one can start.
+    Retrying,
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
@@ -114,6 +116,8 @@ struct ReceiveLoop<'a> {
     is_container_paused: bool,
     /// Whether the pool could shrink at the last review.
     is_pool_elastic: bool,
+    /// Whether dead letters were being retried at the last review.
+    is_retrying: bool,
 }
 
 /// Waits until `state` has an unseen change, and leaves it unseen.
@@ -149,6 +153,7 @@ impl ReceiveLoop<'_> {
                 State::Receiving => self.receive().await,
                 State::Gathering(first) => self.gather(first).await,
                 State::Handling(delivery, batch) => self.handle(delivery, batch).await,
+                State::Retrying => Box::pin(self.retry()).await,
                 State::Idle => self.retire_if_idle(),
                 State::Failed(error) => {
                     // The worker must not count as subscribed while it waits to reconnect.
@@ -180,6 +185,7 @@ impl ReceiveLoop<'_> {
         };
         let concurrency = shared.pool().concurrency();
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
+        self.is_retrying = shared.offers.inform(*id);
         State::Deciding
     }
 
@@ -202,6 +208,7 @@ impl ReceiveLoop<'_> {
             {
                 State::Subscribing
             }
+            Some(_) if self.is_retrying && !is_paused => State::Retrying,
             // With an empty buffer, `receive` does everything that this attempt would do.
             Some(open) if !is_paused && open.consumer.has_buffered() => {
                 match open.consumer.try_receive_unacked() {
@@ -277,6 +284,34 @@ impl ReceiveLoop<'_> {
         }
     }
 
+    async fn retry(&mut self) -> State {
+        let Worker { shared, id } = self.worker;
+        if !shared.offers.has_waiting() {
+            return State::Receiving;
+        }
+        // The pool knows one window for each worker, and the letter needs its own.
+        self.window.flush().await;
+        let workers: Vec<_> = shared.pool().windows().into_iter().map(|(worker, _)| worker).collect();
+        let Some((loopback, attempt, _entered)) = shared.offers.take(&workers) else {
+            return State::Receiving;
+        };
+        if let Err(error) = retry::handle(shared, self.chain, &self.shutdown, *id, loopback, attempt).await {
+            tracing::warn!(listener = shared.listener.id, %error, "cannot give a dead letter to its listener");
+        }
+        shared.pool().set_window(*id, Some(Arc::clone(&self.settler.window)));
+        // The letter waits for its next attempt elsewhere.
+        shared.pool().on_received(*id);
+        shared.pool().on_handled(*id);
+        // Letters and new messages take turns.
+        let may_continue = !self.container_state.has_changed().unwrap_or(true)
+            && self.chain.pause(&shared.settings.clock).is_none();
+        let consumer = self.consumer.as_ref().filter(|_| may_continue).map(|open| &open.consumer);
+        match consumer.and_then(Consumer::try_receive_unacked) {
+            Some(delivery) => self.take(delivery),
+            None => State::Deciding,
+        }
+    }
+
     fn retire_if_idle(&self) -> State {
         let Worker { shared, id } = self.worker;
         let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
@@ -322,6 +357,11 @@ impl ReceiveLoop<'_> {
         let Worker { shared, id } = self.worker;
         // The worker has not suspended since it received the message, so no earlier one can have gone back unnoticed.
         let admitted = dispatch::admit(shared, self.window, &delivery, &batch);
+        let _entered = if self.is_retrying {
+            Some(Box::pin(shared.offers.enter(deliveries_of(&delivery, &batch))).await)
+        } else {
+            None
+        };
         let follows_release = self.settler.take_released();
         if follows_release {
             shared.pool().on_received(*id);
@@ -418,6 +458,7 @@ impl Worker {
             container_state: self.shared.state.subscribe(),
             is_container_paused: false,
             is_pool_elastic: false,
+            is_retrying: false,
         };
         let receiving = pin!(receive_loop.run());
         // One scope for all handler calls saves entering it for each message.

@@ -7,7 +7,7 @@ use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
     ProviderError, Receipt,
 };
-use corriere_core::{Clock, Destination, Message};
+use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
 
 use super::interceptor::Interceptor;
@@ -57,6 +57,14 @@ impl Provider for FaultProvider {
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         // A broker that has stopped is an outage, and says nothing about the message.
         self.endpoint.provider().map_or(Ok(()), |broker| broker.check_send(message))
+    }
+
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        self.endpoint.provider().map(|broker| broker.dead_letter_queues(source)).unwrap_or_default()
+    }
+
+    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+        self.endpoint.provider().map(|broker| broker.redelivery_policy(destination)).unwrap_or_default()
     }
 
     async fn connect(

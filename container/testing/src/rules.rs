@@ -114,6 +114,14 @@ impl Provider for RuledProvider {
         self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
     }
 
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        self.broker.dead_letter_queues(source)
+    }
+
+    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+        self.broker.redelivery_policy(destination)
+    }
+
     fn restricts_property_names(&self) -> bool {
         self.rules.provider.restricts_property_names()
     }

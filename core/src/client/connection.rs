@@ -14,8 +14,8 @@ use super::{ConnectionFactory, SlowConsumer, validate_name};
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
-    Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, ProviderError,
-    Receipt,
+    Capabilities, Capability, Cause, Command, Confirmation, ConnectOptions, Provider, ProviderConnection,
+    ProviderError, Receipt,
 };
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -220,6 +220,34 @@ impl Connection {
     pub async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), Error> {
         self.inner.check_open("delete_destination")?;
         self.inner.submit(Command::DeleteDestination { destination: destination.clone() }).await?;
+        Ok(())
+    }
+
+    /// Counts the messages of a queue that cannot be browsed. See [`Command::Count`].
+    ///
+    /// # Errors
+    /// Fails if the user may not ask, or the provider cannot count.
+    #[doc(hidden)]
+    pub async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, Error> {
+        self.inner.check_open("count")?;
+        match self.inner.submit(Command::Count { queue: queue.clone(), group }).await? {
+            Confirmation::Count(count) => Ok(count),
+            _ => Err(Error::Unsupported(Capability::Browse)),
+        }
+    }
+
+    /// Removes a message that a browser has returned. See [`Command::RemoveBrowsed`].
+    ///
+    /// # Errors
+    /// Fails without [`Capability::RemoveBrowsed`].
+    #[doc(hidden)]
+    pub async fn remove_browsed(&self, message: &crate::Message) -> Result<(), Error> {
+        self.inner.check_open("remove_browsed")?;
+        let position = message.native_record().and_then(crate::NativeRecord::sequence);
+        let (Some(queue), Some(position)) = (message.headers().destination.clone(), position) else {
+            return Err(Error::Unsupported(Capability::RemoveBrowsed));
+        };
+        self.inner.submit(Command::RemoveBrowsed { queue, position }).await?;
         Ok(())
     }
 }

@@ -28,7 +28,7 @@ use crate::destination::Destination;
 use crate::message::Message;
 use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Provider, ProviderConnection,
-    ProviderError, Receipt,
+    ProviderError, Receipt, SubscriptionKind,
 };
 use crate::redelivery::RedeliveryPolicy;
 use crate::selector::Selector;
@@ -57,6 +57,24 @@ impl Provider for FailoverProvider {
 
     fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
         self.providers().try_for_each(|provider| provider.check_cursor(destination, cursor))
+    }
+
+    fn consumer_group(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        cursor: &Cursor,
+    ) -> Option<String> {
+        self.providers().next()?.consumer_group(destination, kind, client_id, cursor)
+    }
+
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        self.providers().next().map(|provider| provider.dead_letter_queues(source)).unwrap_or_default()
+    }
+
+    fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+        self.providers().next().map(|provider| provider.redelivery_policy(destination)).unwrap_or_default()
     }
 
     fn restricts_property_names(&self) -> bool {

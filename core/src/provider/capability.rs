@@ -54,6 +54,8 @@ pub enum Capability {
     DurableAcknowledge,
     /// A message with a [`REPLACE_KEY`](crate::message::REPLACE_KEY) replaces the waiting message with that key.
     ReplaceKeys,
+    /// Removal of a message that a browser has returned, for a broker whose queues have no selectors.
+    RemoveBrowsed,
 }
 
 impl Capability {
@@ -88,6 +90,7 @@ impl fmt::Display for Capability {
             Self::ExclusiveConsumers => "exclusive consumers (`consumer.exclusive`)",
             Self::DurableAcknowledge => "confirmed acknowledgements (`acknowledge_durably`)",
             Self::ReplaceKeys => "replacing a waiting message (`replace_key`)",
+            Self::RemoveBrowsed => "removing a browsed message",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

@@ -175,6 +175,22 @@ pub enum Command {
         /// The message selector, if any.
         selector: Option<Selector>,
     },
+    /// Removes a message that a browser has returned, unless it is gone or a consumer has it. Completes when the removal
+    /// is durable. Requires [`Capability::RemoveBrowsed`](super::Capability::RemoveBrowsed).
+    RemoveBrowsed {
+        /// The queue that has the message.
+        queue: Destination,
+        /// The [sequence number](crate::NativeRecord::sequence) of the browsed message's native record.
+        position: u64,
+    },
+    /// Counts the messages of a queue that cannot be browsed. Completes with
+    /// [`Confirmation::Count`](super::Confirmation::Count). A missing queue appears empty and is not created.
+    Count {
+        /// The queue.
+        queue: Destination,
+        /// On a broker that keeps consumed messages, the consumer group whose progress is subtracted.
+        group: Option<Arc<str>>,
+    },
     /// Creates a temporary destination owned by this connection. The provider may rename it and returns the
     /// final name in [`Confirmation::Created`](super::Confirmation::Created).
     CreateTemporary {

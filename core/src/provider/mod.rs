@@ -92,6 +92,28 @@ pub trait Provider: Debug + Send + Sync {
         Err(cursor.refusal())
     }
 
+    /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself, as on Kafka.
+    fn consumer_group(
+        &self,
+        _destination: &Destination,
+        _kind: &SubscriptionKind,
+        _client_id: Option<&str>,
+        _cursor: &Cursor,
+    ) -> Option<String> {
+        None
+    }
+
+    /// Returns the queues in which the dead letters of `source` can be, unless its consumer names one. The result is empty
+    /// if they are discarded.
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        Vec::from_iter(crate::dead_letter::default_queue(source))
+    }
+
+    /// Returns the policy to which a consumer of `destination` applies its overrides, as far as the client can know it.
+    fn redelivery_policy(&self, _destination: &Destination) -> RedeliveryPolicy {
+        RedeliveryPolicy::default()
+    }
+
     /// Returns whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
     fn restricts_property_names(&self) -> bool {
         true

@@ -28,6 +28,8 @@ pub enum Confirmation {
     Created(Destination),
     /// The complete result of `Command::ListSubscriptions`.
     Subscriptions(Vec<ListedSubscription>),
+    /// The result of `Command::Count`.
+    Count(u64),
     /// The contents of the existing mailbox that `MailboxCommand::Open` has opened.
     Resumed(Box<MailboxContents>),
 }

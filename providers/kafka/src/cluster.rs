@@ -1,6 +1,7 @@
 //! A connection's producers, and its requests for metadata and administration.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -208,6 +209,17 @@ impl Cluster {
         };
         let ends = blocking::start(move || Vec::from_iter(ids.into_iter().map(fetch)));
         ends.await.unwrap_or_else(|_| vec![None; partitions.len()])
+    }
+
+    /// Returns the offsets that each partition still has. A missing topic has no partitions.
+    pub(crate) async fn log_ranges(self: &Arc<Self>, topic: &str) -> KafkaResult<Vec<Range<i64>>> {
+        let partitions = self.look_up(topic).await?.unwrap_or(0);
+        let (requester, topic) = (self.requester(), topic.to_owned());
+        let fetch = move |partition: i32| -> KafkaResult<Range<i64>> {
+            let (start, end) = requester.client().fetch_watermarks(&topic, partition, REQUEST_TIMEOUT)?;
+            Ok(start..end)
+        };
+        blocking::run(move || (0..partitions).map(fetch).collect()).await
     }
 
     /// Returns the number of partitions, or `None` if the node that answers does not know the topic.

@@ -21,7 +21,7 @@ mod settings;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Capability, Cursor, ProviderError};
+use corriere_core::provider::{Capability, Cursor, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 
@@ -58,6 +58,16 @@ impl Driver for KafkaDriver {
 
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
         cursor.group.as_deref().map_or(Ok(()), names::check_group)
+    }
+
+    fn consumer_group(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        cursor: &Cursor,
+    ) -> Option<String> {
+        Some(receiver::letter_group(&self.0, destination, kind, client_id, cursor))
     }
 
     fn check_message(

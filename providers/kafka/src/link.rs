@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, GroupDeletion, Lane, Purpose, retry};
 use crate::error::{self, Operation};
 use crate::names;
 use crate::producer::Producer;
-use crate::receiver::KafkaReceiver;
+use crate::receiver::{Counter, KafkaReceiver, letter_group};
 use crate::record::{Envelope, Record, Tag};
 use crate::settings::Settings;
 
@@ -41,6 +41,7 @@ pub(crate) fn encode(
 pub(crate) struct KafkaLink {
     context: Arc<Context>,
     cluster: Arc<Cluster>,
+    counter: Counter,
     temporary_topics: Mutex<Vec<String>>,
 }
 
@@ -56,7 +57,7 @@ impl KafkaLink {
             let connection = Arc::clone(&context);
             context.spawn(async move { connection.fail(&tokens.keep_fresh().await.to_string()) });
         }
-        Ok(Self { context, cluster, temporary_topics: Mutex::default() })
+        Ok(Self { context, cluster, counter: Counter::default(), temporary_topics: Mutex::default() })
     }
 }
 
@@ -120,6 +121,16 @@ impl Link for KafkaLink {
 
     async fn subscribe(&self, subscription: &Subscription) -> Result<KafkaReceiver, ProviderError> {
         KafkaReceiver::open(&self.cluster, subscription, self.context.options().client_id.as_deref()).await
+    }
+
+    async fn count(&self, queue: &Destination, group: Option<&str>) -> Result<u64, ProviderError> {
+        self.counter.count(&self.cluster, queue, group).await
+    }
+
+    fn consumer_group(&self, subscription: &Subscription) -> Option<String> {
+        let Subscription { destination, kind, cursor, .. } = subscription;
+        let client_id = self.context.options().client_id.as_deref();
+        Some(letter_group(&self.cluster.settings, destination, kind, client_id, cursor))
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {

@@ -1,15 +1,14 @@
 //! Addresses the dead letter of a failed message.
 
-use corriere_core::dead_letter::{self, SUBSCRIPTION};
+use corriere_core::dead_letter::{self, Subscriber};
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Clock, Destination, Message};
 
 use crate::checks::invalid_destination;
-use crate::subscription::Subscription;
 
 /// Returns the dead-letter queue for a message from `source`, and the copy of `message` to send there.
 pub(crate) fn build(
-    subscription: &Subscription,
+    subscriber: &Subscriber,
     source: &Destination,
     message: &Message,
     cause: &Cause,
@@ -22,10 +21,8 @@ pub(crate) fn build(
     };
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
-    if let Some(name) = subscription.kind.name()
-        && !dead_letter::is_returning(message, source, cause)
-    {
-        letter.properties_mut_unchecked().set_unchecked(SUBSCRIPTION, (&**name).into());
+    if !dead_letter::is_returning(message, source, cause) {
+        subscriber.sign(&mut letter);
     }
     Ok((queue, letter))
 }

@@ -65,6 +65,18 @@ pub trait Driver: Debug + Send + Sync + 'static {
         Err(cursor.refusal())
     }
 
+    /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself. Override
+    /// [`Link::consumer_group`] too.
+    fn consumer_group(
+        &self,
+        _destination: &Destination,
+        _kind: &SubscriptionKind,
+        _client_id: Option<&str>,
+        _cursor: &Cursor,
+    ) -> Option<String> {
+        None
+    }
+
     /// Checks, without a connection, a message that an outbox will send later. Apply the checks of [`Link::encode`], and
     /// allow for `spare_bytes` of headers that the message has yet to get. The kit has already checked the destination,
     /// and the use of capabilities.
@@ -160,6 +172,29 @@ pub trait Link: Send + Sync + 'static {
     /// Fails if the broker rejects the request.
     async fn browse(&self, _queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {
         Err(ProviderError::Unsupported(Capability::Browse))
+    }
+
+    /// Removes a browsed message, unless it is gone or a consumer has it. Override this method if the driver declares
+    /// [`Capability::RemoveBrowsed`], and let the browser put the `position` into each message's native record.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the request.
+    async fn remove_browsed(&self, _queue: &Destination, _position: u64) -> Result<(), ProviderError> {
+        Err(ProviderError::Unsupported(Capability::RemoveBrowsed))
+    }
+
+    /// Returns the number of messages in `queue` that `group` has yet to consume, without creating the queue. An
+    /// application needs this method or a browser to retry its dead letters.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the request. A missing queue is empty.
+    async fn count(&self, _queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
+        Err(ProviderError::Unsupported(Capability::Browse))
+    }
+
+    /// Returns the group that the dead letters of `subscription` name. Default: the one that it has asked for.
+    fn consumer_group(&self, subscription: &Subscription) -> Option<String> {
+        subscription.cursor.group.as_deref().map(str::to_owned)
     }
 
     /// Deletes a durable subscription that this connection is not using.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::provider::{
     ConnectOptions, Cursor, DeliverySink, Profile, Provider, ProviderConnection, ProviderError,
+    SubscriptionKind,
 };
 use corriere_core::{Destination, Message, RedeliveryPolicy, Selector};
 use percent_encoding::percent_decode_str;
@@ -66,6 +67,16 @@ impl<D: Driver> Provider for KitProvider<D> {
 
     fn check_cursor(&self, destination: &Destination, cursor: &Cursor) -> Result<(), String> {
         self.0.check_cursor(destination, cursor)
+    }
+
+    fn consumer_group(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        cursor: &Cursor,
+    ) -> Option<String> {
+        self.0.consumer_group(destination, kind, client_id, cursor)
     }
 
     fn restricts_property_names(&self) -> bool {

@@ -9,6 +9,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::dead_letter::Subscriber;
 use corriere_core::provider::{
     Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt,
     Subscribe, SubscriptionKind,
@@ -495,7 +496,7 @@ impl<L: Link> Task<L> {
             self.stuck_letters.remove(&arrival);
             return;
         };
-        let SourceConfig { link, publisher, subscription, .. } = &self.config;
+        let SourceConfig { context, link, publisher, subscription, .. } = &self.config;
         let message = &entry.incoming.message;
         let is_expired = message.headers().is_expired(Clock::system().now());
         // Such a message, for example a late reply, would have ended with its subscription anyway.
@@ -515,7 +516,9 @@ impl<L: Link> Task<L> {
             return;
         }
         let source = message.headers().destination.as_ref().unwrap_or(&subscription.destination);
-        let letter = dead_letter::build(subscription, source, message, cause, entry.attempts.failures());
+        let (client_id, group) = (context.options().client_id.as_deref(), link.consumer_group(subscription));
+        let subscriber = Subscriber::new(&subscription.kind, client_id, group.as_deref());
+        let letter = dead_letter::build(&subscriber, source, message, cause, entry.attempts.failures());
         let encoded = letter.and_then(|(destination, letter)| {
             let record = link.encode_dead_letter(&destination, &letter, &entry.incoming.tag)?;
             Ok(Outgoing { record, destination, serial_producer: None })

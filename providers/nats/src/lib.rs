@@ -11,6 +11,7 @@
 
 mod connection;
 mod consumers;
+mod count;
 mod endpoint;
 mod error;
 mod link;

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use crate::connection::Connection;
 use crate::consumers::Consumer;
+use crate::count;
 use crate::message::Record;
 use crate::publisher::Publisher;
 use crate::receiver::{Inbox, NatsReceiver, PullReceiver, Tag};
@@ -73,6 +74,10 @@ impl Link for NatsLink {
             Some(inbox) => Ok(NatsReceiver::of_inbox(Arc::clone(inbox), subscription)),
             None => Err(invalid_destination(destination, "the temporary queue does not exist")),
         }
+    }
+
+    async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
+        count::of(&self.connection, queue).await.map_err(|failure| self.connection.error(queue, failure))
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {

@@ -676,6 +676,23 @@ BEGIN
     RETURN QUERY SELECT * FROM corriere.queue_messages WHERE id = ANY (p_ids) ORDER BY array_position(p_ids, id);
 END $$;
 
+-- Deletes a message that no consumer has, and returns whether it did. The next one of its group takes its place.
+CREATE FUNCTION corriere.queue_remove(p_queue text, p_id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    v_group bigint;
+BEGIN
+    PERFORM corriere.queue_lock(p_queue, true);
+    DELETE FROM corriere.queue_messages WHERE id = p_id AND queue = p_queue AND consumer IS NULL
+    RETURNING group_key INTO v_group;
+    IF NOT FOUND THEN
+        RETURN false;
+    END IF;
+    IF v_group IS NOT NULL THEN
+        PERFORM corriere.queue_unpark(p_queue, 0, ARRAY [v_group], 1);
+    END IF;
+    RETURN true;
+END $$;
+
 -- Deletes every message of a queue, and returns their number.
 CREATE FUNCTION corriere.queue_purge(p_queue text) RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
@@ -938,7 +955,7 @@ DECLARE
 BEGIN
     FOREACH v_function IN ARRAY ARRAY [
         'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'has_turn',
-        'settle', 'claim', 'unpark', 'contents', 'read', 'purge', 'end_consumer', 'poll', 'publish_due',
+        'settle', 'claim', 'unpark', 'contents', 'read', 'remove', 'purge', 'end_consumer', 'poll', 'publish_due',
         'measure', 'sweep'
     ] LOOP
         EXECUTE 'ALTER FUNCTION corriere.queue_' || v_function || ' SET plan_cache_mode = force_generic_plan '

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, Message, NativeRecord};
 use corriere_provider_kit::Browser;
 use sqlx::Row;
 
@@ -40,14 +40,23 @@ impl Snapshot {
 
     async fn read(&self, ids: Vec<i64>) -> Result<Vec<Message>, Failure> {
         let database = &self.instance.database;
-        let statement =
-            database.statement("SELECT failures, flags, body FROM corriere.queue_read($1)").bind(ids);
+        let statement = database
+            .statement("SELECT id, queue, failures, flags, body FROM corriere.queue_read($1)")
+            .bind(ids);
         let mut messages = Vec::new();
         for row in database.fetch_all(statement).await? {
             let (failures, flags): (i32, i16) = (row.try_get("failures")?, row.try_get("flags")?);
             let delivery_count = failures.unsigned_abs().max((flags & IS_REDELIVERED != 0).into()) + 1;
             // A consumer dead-letters a damaged message.
-            if let Some(message) = decode(&row.try_get::<Vec<u8>, _>("body")?.into()) {
+            if let Some(mut message) = decode(&row.try_get::<Vec<u8>, _>("body")?.into()) {
+                let (id, queue): (i64, &str) = (row.try_get("id")?, row.try_get("queue")?);
+                message.set_native_record(NativeRecord::new(
+                    queue.into(),
+                    None,
+                    id.cast_unsigned(),
+                    None,
+                    None,
+                ));
                 messages.push(message.received(delivery_count));
             }
         }

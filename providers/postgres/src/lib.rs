@@ -56,6 +56,7 @@ impl Driver for PostgresDriver {
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
         Capability::Browse,
+        Capability::RemoveBrowsed,
         Capability::DurableAcknowledge,
         Capability::DurableSubscriptions,
         Capability::ExclusiveConsumers,

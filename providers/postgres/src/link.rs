@@ -121,6 +121,11 @@ impl Link for PostgresLink {
         Ok(Box::new(Snapshot::take(Arc::clone(&self.instance), Arc::clone(&self.client), queue).await?))
     }
 
+    async fn remove_browsed(&self, queue: &Destination, position: u64) -> Result<(), ProviderError> {
+        let statement = self.statement("SELECT corriere.queue_remove($1, $2)");
+        self.fetch_one(statement.bind(queue.to_string()).bind(position.cast_signed())).await.map(drop)
+    }
+
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let name = self.subscription_name(kind);
         let row = self.fetch_one(self.statement("SELECT corriere.queue_unsubscribe($1)").bind(&name)).await?;

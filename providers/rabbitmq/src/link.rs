@@ -107,6 +107,11 @@ impl Link for RabbitLink {
         Ok(RabbitReceiver::new(&self.connector, &topology.connection, &queue, subscription, origin))
     }
 
+    async fn count(&self, queue: &Destination, _group: Option<&str>) -> Result<u64, ProviderError> {
+        let count = self.topology.lock().await.message_count(&routing_key(queue)).await;
+        count.map(u64::from).map_err(|error| self.connector.report(&error))
+    }
+
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let queue = self.subscription_queue(kind)?;
         let mut topology = self.topology.lock().await;

@@ -124,9 +124,18 @@ impl Topology {
 
     /// Returns the number of consumers of `queue`, or `None` if the queue does not exist.
     pub(crate) async fn consumer_count(&mut self, queue: &ShortString) -> Result<Option<u32>> {
+        Ok(self.find(queue).await?.map(|queue| queue.consumer_count()))
+    }
+
+    /// Returns the number of messages in `queue` that no consumer holds. A missing queue has none.
+    pub(crate) async fn message_count(&mut self, queue: &ShortString) -> Result<u32> {
+        Ok(self.find(queue).await?.map_or(0, |queue| queue.message_count()))
+    }
+
+    async fn find(&mut self, queue: &ShortString) -> Result<Option<lapin::Queue>> {
         match inspect(self.channel().await?, queue).await {
             Err(error) if matches!(reply(&error), Some((NOT_FOUND, _))) => Ok(None),
-            result => result.map(|queue| Some(queue.consumer_count())),
+            result => result.map(Some),
         }
     }
 

@@ -198,18 +198,18 @@ fn dlq_retry_skips_messages_without_a_valid_original_destination() {
 }
 
 #[test]
-fn dead_letter_from_a_topic_is_retried_only_if_the_topic_has_subscribers() {
+fn dead_letter_from_a_topic_is_not_retried_without_its_durable_subscription() {
     let mut harness = Harness::new();
     let (prices, dlq) = (Destination::topic("prices").unwrap(), queue("DLQ.topic.prices"));
     create_dead_letters(&mut harness, &prices, 2);
+    let connection = harness.connect();
+    let readers = [1, 2].map(|_| harness.consumer(connection, &prices, window(5)));
     let mut expected = OperationCounts::default();
     expected.matched = 2;
     expected.without_destination = 2;
     assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true), expected);
     assert_eq!(harness.stats(&dlq).pending, 2);
-    let connection = harness.connect();
-    let readers = [1, 2].map(|_| harness.consumer(connection, &prices, window(5)));
-    assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |sequence| sequence == 2), done(1));
+    assert_eq!(harness.run_admin(&dlq, AdminAction::Move(prices), |sequence| sequence == 2), done(1));
     for reader in readers {
         assert_eq!(delivery_counts(&harness.received(reader)), [(2, 1)]);
     }
@@ -218,20 +218,22 @@ fn dead_letter_from_a_topic_is_retried_only_if_the_topic_has_subscribers() {
 }
 
 #[test]
-fn dead_letter_can_be_resent_to_its_topic_even_if_the_store_is_full() {
+fn dead_letter_from_a_topic_is_retried_only_in_its_subscription_even_if_the_store_is_full() {
     let mut harness = Harness::new();
     let (prices, dlq) = (Destination::topic("prices").unwrap(), queue("DLQ.topic.prices"));
-    create_dead_letters(&mut harness, &prices, 1);
-    ["a", "b"].into_iter().for_each(|name| harness.create_offline_durable("c", name));
+    let connection = harness.connect_as(Some("c"));
+    let (failing, other) = (harness.durable(connection, "a"), harness.durable(connection, "b"));
+    let plain = harness.consumer(connection, &prices, window(5));
+    harness.publish(connection, [1]);
+    harness.ack(failing, 1, 1, poison());
     harness.step(Input::StoreFull { reason: "no segment is free".into() });
     assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true), done(1));
-    assert_eq!(last_operations(&harness, 2), ["MovedOut", "moved in topic://prices for 2"]);
-    let [a, b] = ["a", "b"].map(|name| harness.durable_info(name));
-    for durable in [a, b] {
-        let counts = durable.counts;
-        assert_eq!((counts.moved_in, counts.enqueued, durable.totals.enqueued), (1, 0, 0));
-        assert_eq!((counts.pending, durable.topic), (1, prices.clone()));
+    assert_eq!(delivery_counts(&harness.received(failing)), [(1, 1), (1, 1)]);
+    for bystander in [other, plain] {
+        assert_eq!(delivery_counts(&harness.received(bystander)), [(1, 1)]);
     }
+    let retried = harness.durable_info("a");
+    assert_eq!((retried.counts.moved_in, retried.counts.enqueued, retried.totals.enqueued), (1, 1, 1));
     assert_eq!(harness.stats(&dlq).pending, 0);
 }
 

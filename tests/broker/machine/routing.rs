@@ -129,7 +129,7 @@ fn wildcard_subscriber_sends_a_poison_message_to_the_dlq_of_the_original_topic()
     let consumer = harness.consumer(connection, &topic("prices.*,prices.>"), window(10));
     harness.send(connection, message(&gold, 1));
     harness.ack(consumer, 1, 1, poison());
-    assert_eq!(harness.run_admin(&dead, AdminAction::Retry, |_| true).done, 1);
+    assert_eq!(harness.run_admin(&dead, AdminAction::Move(gold.clone()), |_| true).done, 1);
     assert_eq!(sequences(&harness.received(consumer)), [1, 1]);
     harness.close_session(consumer);
     assert_eq!((harness.machine.destinations(), harness.machine.memory_used()), (vec![dead, gold], 0));

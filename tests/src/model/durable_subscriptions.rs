@@ -34,7 +34,7 @@ pub struct DurableSub {
 }
 
 impl DurableSub {
-    fn queue_key(&self) -> QueueKey {
+    pub(super) fn queue_key(&self) -> QueueKey {
         QueueKey::Durable { topic: self.topic.clone(), name: self.name.clone(), generation: self.generation }
     }
 }

@@ -312,7 +312,7 @@ impl Model {
                 Origin::Sent(_) | Origin::Transferred(..) if message != enqueue.message => {
                     violation!("stored message differs from the sent message: {message:?}");
                 }
-                Origin::Transferred(request_id, reason) => {
+                Origin::Transferred(request_id, reason, _) => {
                     if !is_transfer_batch(&batch.operations, *reason, source) {
                         violation!(
                             "unexpected batch for the transfer of {} to {}: {batch:?}",

@@ -203,7 +203,7 @@ impl Model {
         let dead_letter =
             DeadLetter { original: Arc::clone(&entry.message), source, cause, deliveries, at: self.now };
         let queue = self.dead_letter_queue(&dead_letter.source);
-        let message = Arc::new(build_dead_letter(&dead_letter, &queue));
+        let message = Arc::new(build_dead_letter(&dead_letter, &entry.queue_key, &queue));
         let instance = self.next_instance();
         if message.headers().is_persistent() {
             // The move is a single batch, and the dead letter becomes visible once that is durable.
@@ -250,7 +250,7 @@ impl Model {
 }
 
 /// Builds the message that the broker is expected to put on the dead-letter queue.
-fn build_dead_letter(dead_letter: &DeadLetter, queue: &Destination) -> Message {
+fn build_dead_letter(dead_letter: &DeadLetter, from: &QueueKey, queue: &Destination) -> Message {
     let mut copy = (*dead_letter.original).clone();
     copy.headers_mut().expiration = None;
     copy.headers_mut().destination = Some(queue.clone());
@@ -266,6 +266,13 @@ fn build_dead_letter(dead_letter: &DeadLetter, queue: &Destination) -> Message {
         ("JMSXDeliveryCount", Value::Int(i32::try_from(dead_letter.deliveries).unwrap_or(i32::MAX))),
     ];
     properties.extend(listener.map(|listener| ("dlqListener", Value::String(listener))));
+    for name in ["dlqSubscription", "dlqClientId"] {
+        copy.properties_mut_unchecked().remove(name);
+    }
+    if let QueueKey::Durable { name, .. } = from {
+        properties.push(("dlqSubscription", Value::String(Arc::clone(&name.name))));
+        properties.push(("dlqClientId", Value::String(Arc::clone(&name.client_id))));
+    }
     for (name, value) in properties {
         copy.properties_mut_unchecked().set_unchecked(name, value);
     }

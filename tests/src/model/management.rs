@@ -19,12 +19,14 @@ use super::{CheckResult, Model, violation};
 const NO_CONNECTION: ConnectionKey = ConnectionKey(0);
 
 /// The properties that the broker strips from a dead letter when an administrator retries it.
-const DEAD_LETTER_PROPERTIES: [&str; 7] = [
+const DEAD_LETTER_PROPERTIES: [&str; 9] = [
     "dlqDeliveryFailureCause",
     "dlqOriginalDestination",
     "dlqOriginalExpiration",
     "originalExpiration",
     "dlqListener",
+    "dlqSubscription",
+    "dlqClientId",
     "dlqTime",
     "JMSXDeliveryCount",
 ];
@@ -117,7 +119,13 @@ impl Model {
             AdminAction::Move(to) => (2, Some(to.clone())),
             AdminAction::Copy(to) => (3, Some(to.clone())),
         };
-        let Some(to) = to.filter(|to| self.is_routable(to)) else {
+        // A dead letter from a topic returns only to the durable subscription that has failed on it.
+        let is_for_subscription =
+            matches!(action, AdminAction::Retry) && to.as_ref().is_some_and(Destination::is_topic);
+        let subscription = if is_for_subscription { self.failed_subscription(message) } else { None };
+        let Some(to) =
+            to.filter(|to| if is_for_subscription { subscription.is_some() } else { self.is_routable(to) })
+        else {
             self.admin_coverage[5] += 1;
             return self.update_admin_result(request_id, |counts| counts.without_destination += 1);
         };
@@ -132,7 +140,7 @@ impl Model {
         if !matches!(action, AdminAction::Copy(_)) {
             let source_entry = self.entries.remove(index);
             self.stats_mut(source_entry.queue_key.destination()).moved_out += 1;
-            return self.transfer(request_id, transferred, Some(Box::new(source_entry)));
+            return self.transfer(request_id, transferred, Some(Box::new(source_entry)), subscription);
         }
         let is_rejected = self.store_is_full
             && is_stored(&transferred, &self.durable_targets_for(NO_CONNECTION, &transferred));
@@ -142,7 +150,7 @@ impl Model {
         if self.supports_paging {
             self.pending_copies.push(PendingCopy { request_id, message: transferred, size: message.size() });
         } else {
-            self.transfer(request_id, transferred, None);
+            self.transfer(request_id, transferred, None, None);
         }
     }
 
@@ -161,7 +169,7 @@ impl Model {
                 *id == request_id && outcome.as_ref().is_ok_and(|counts| counts.done > 0)
             });
             if is_stored || is_done {
-                self.transfer(request_id, message, None);
+                self.transfer(request_id, message, None, None);
                 continue;
             }
             if self.memory_pinned() + size as u64 <= self.config.memory_limit {
@@ -176,11 +184,19 @@ impl Model {
     /// visible only after its store write completes.
     ///
     /// For a move, `source_entry` is the entry that was removed from the source queue. For a copy, it is
-    /// `None`.
-    fn transfer(&mut self, request_id: RequestId, message: Message, source_entry: Option<Box<Entry>>) {
+    /// `None`. With a `subscription`, the message reaches nobody else.
+    fn transfer(
+        &mut self,
+        request_id: RequestId,
+        message: Message,
+        source_entry: Option<Box<Entry>>,
+        subscription: Option<QueueKey>,
+    ) {
         let queue = message.headers().destination.clone().expect("destination was set");
-        let (instance, durable_targets) =
-            (self.next_instance(), self.durable_targets_for(NO_CONNECTION, &message));
+        let is_published = subscription.is_none();
+        let durable_targets =
+            subscription.map_or_else(|| self.durable_targets_for(NO_CONNECTION, &message), |only| vec![only]);
+        let instance = self.next_instance();
         let message = Arc::new(message);
         if is_stored(&message, &durable_targets) {
             let reason = if source_entry.is_some() { EnqueueReason::MovedIn } else { EnqueueReason::Copied };
@@ -189,14 +205,14 @@ impl Model {
                 durable_targets,
                 message,
                 instance,
-                origin: Origin::Transferred(request_id, reason),
+                origin: Origin::Transferred(request_id, reason, is_published),
                 batch: None,
                 resent: Vec::new(),
                 source_entry,
                 is_deferred: false,
             });
         } else {
-            self.complete_transfer(request_id, &message, (instance, None), &durable_targets);
+            self.complete_transfer(request_id, &message, (instance, None), &durable_targets, is_published);
         }
     }
 
@@ -207,13 +223,14 @@ impl Model {
         message: &Arc<Message>,
         (instance, stored): (u64, Option<StoredId>),
         durable_targets: &[QueueKey],
+        is_published: bool,
     ) {
         let to = message.headers().destination.clone().expect("destination was set");
         self.publish(
             &to,
             message,
             (instance, stored),
-            (Some(NO_CONNECTION), EnqueueReason::MovedIn),
+            (is_published.then_some(NO_CONNECTION), EnqueueReason::MovedIn),
             durable_targets,
         );
         self.update_admin_result(request_id, |counts| counts.done += 1);
@@ -266,6 +283,16 @@ impl Model {
         let exists =
             !to.is_temporary() || self.temporaries().iter().any(|existing| existing.destination == *to);
         exists && (!to.is_topic() || has_subscribers())
+    }
+
+    /// Returns the durable subscription that a dead letter names, if it still has the letter's topic.
+    fn failed_subscription(&self, letter: &Message) -> Option<QueueKey> {
+        let text = |name| letter.properties().get(name).and_then(Value::as_str);
+        let (name, client_id, topic) = (text("dlqSubscription")?, text("dlqClientId")?, origin_of(letter)?);
+        let mut durable_subs = self.durable_subs().iter();
+        let found = durable_subs
+            .find(|it| (&*it.name.name, &*it.name.client_id, &it.topic) == (name, client_id, &topic))?;
+        Some(found.queue_key()).filter(|key| !self.is_being_replaced(key))
     }
 
     fn record_rejected_full(&mut self, request_id: RequestId) {

@@ -201,5 +201,6 @@ pub enum Origin {
     /// The message was moved to the dead-letter queue.
     DeadLettered(Box<super::DeadLetter>),
     /// An admin request moved or copied the message.
-    Transferred(RequestId, EnqueueReason),
+    /// The flag says whether a topic's non-durable subscribers get the message too.
+    Transferred(RequestId, EnqueueReason, bool),
 }

@@ -127,10 +127,16 @@ impl Model {
                     dead_letter,
                 );
             }
-            Origin::Transferred(request_id, _) if is_durable => {
-                self.complete_transfer(*request_id, &message, (instance, Some(stored)), &durable_targets);
+            Origin::Transferred(request_id, _, is_published) if is_durable => {
+                self.complete_transfer(
+                    *request_id,
+                    &message,
+                    (instance, Some(stored)),
+                    &durable_targets,
+                    *is_published,
+                );
             }
-            Origin::Transferred(request_id, _) => self.undo_transfer(*request_id, source_entry),
+            Origin::Transferred(request_id, ..) => self.undo_transfer(*request_id, source_entry),
         }
     }
 }

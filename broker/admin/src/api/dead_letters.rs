@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use corriere_core::dead_letter::cause_group;
 use corriere_core::{Message, Value};
 use corriere_net::security::Permission;
 
@@ -13,7 +14,6 @@ use crate::model::{DeadLetterGroup, DeadLetterSummary};
 
 const MAX_EXAMINED_MESSAGES: u64 = 10_000;
 const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
-const MAX_CAUSE_CHARS: usize = 200;
 /// The maximum number of original destinations reported for each failure cause. The same limit applies to
 /// listener names.
 const MAX_NAMES: usize = 10;
@@ -60,43 +60,5 @@ fn add_name(names: &mut Vec<String>, name: Option<&str>) {
     if let Some(name) = name.filter(|name| names.len() < MAX_NAMES && names.iter().all(|known| known != name))
     {
         names.push(name.to_owned());
-    }
-}
-
-/// Returns the grouping key of a dead letter: its failure cause, with ids masked.
-pub(super) fn cause_group(message: &Message) -> String {
-    text_property(message, "dlqDeliveryFailureCause").map_or_else(|| "no cause recorded".to_owned(), mask_ids)
-}
-
-/// Masks the ids in a failure cause, so that causes that differ only in an id are grouped together.
-///
-/// Each word that contains a digit is replaced with `#`. Status codes such as `HTTP 503` are kept, because
-/// they distinguish temporary from permanent failures.
-fn mask_ids(cause: &str) -> String {
-    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@".contains(character);
-    let (mut masked, mut previous) = (String::new(), "");
-    for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
-        let word = part.trim_end_matches(is_separator);
-        let is_status =
-            ["http", "smtp", "status", "code", "error"].iter().any(|it| it.eq_ignore_ascii_case(previous));
-        let is_id = word.contains(|it: char| it.is_ascii_digit()) && !(is_status && word.len() <= 3);
-        masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
-        previous = if word.is_empty() { previous } else { word };
-    }
-    masked.chars().take(MAX_CAUSE_CHARS).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn ids_and_durations_are_masked_but_status_codes_are_kept() {
-        for (cause, expected) in [
-            ("order 503 not found\n  at line 7", "order # not found"),
-            ("no cart `0b9e-aaaa-77`: give up", "no cart `#`: give up"),
-            ("expired 1.25µs ago", "expired # ago"),
-            ("transient error (451) for u7@example.org", "transient error (451) for #"),
-        ] {
-            assert_eq!(super::mask_ids(cause), expected);
-        }
     }
 }

@@ -7,10 +7,10 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::{OperationCounts, QueueHandle};
+use corriere_core::dead_letter::cause_group;
 use corriere_core::{Body, Destination, Headers, Message};
 use corriere_net::security::Permission;
 
-use super::dead_letters::cause_group;
 use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};

@@ -4,25 +4,28 @@
 //! - An in-flight message can be copied, but cannot be purged, retried or moved.
 //! - A moved or copied message is appended to its new queue with its delivery count reset.
 //! - Copying needs free memory and store space. If either is exhausted, the copy fails instead of blocking.
+//! - A dead letter from a topic is retried only in the durable subscription that has failed on it.
 //! - A message is never moved to a topic without matching subscribers, because the message would be lost.
 
 use std::sync::Arc;
 
-use corriere_core::dead_letter::remove_failure;
+use corriere_core::dead_letter::{CLIENT_ID, SUBSCRIPTION, remove_failure};
 use corriere_core::message::RETAIN;
-use corriere_core::provider::{Cause, ProviderError};
+use corriere_core::provider::{Cause, ProviderError, SHARED_CLIENT_ID};
 use corriere_core::{Destination, DiscardReason, Message, Value};
-use corriere_store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
+use corriere_store::{
+    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, SubscriptionName, group_key,
+};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
 use crate::machine::admission::{Claim, Demand, DuplicateKey, Origin, Persistence};
 use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
-use crate::machine::continuation::OnStored;
+use crate::machine::continuation::{Audience, OnStored};
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::facts::QueueSetting;
-use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
+use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, QueueKey, RequestId, Target};
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::{Entry, EntryState, JobIds, Queue};
@@ -189,13 +192,9 @@ impl Machine {
 
     /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
     /// that subscription and is not published to the topic.
-    pub(super) fn complete_import(&mut self, request: RequestId, mut routed: RoutedMessage) {
-        let Some((subscription, copy)) = routed.copies.pop() else {
-            return self.complete_admin_transfer(request, routed, None);
-        };
-        self.enqueue(subscription, copy, EnqueueReason::MovedIn);
-        self.cache.release_routed(routed);
-        self.transfers.count(request, |counts| counts.done += 1);
+    pub(super) fn complete_import(&mut self, request: RequestId, routed: RoutedMessage) {
+        let audience = if routed.copies.is_empty() { Audience::All } else { Audience::Copies };
+        self.complete_admin_transfer(request, routed, None, audience);
     }
 
     fn apply_operation(
@@ -291,6 +290,11 @@ impl Machine {
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
         };
         let destination = destination.filter(|to| !internal::is_internal(to));
+        if matches!(action, AdminAction::Retry)
+            && let Some(topic) = destination.as_ref().filter(|to| to.is_topic())
+        {
+            return self.retry_in_subscription(request, at, message, topic);
+        }
         if let Some(destination) = &destination {
             self.destinations.find_or_create(destination);
         }
@@ -306,7 +310,7 @@ impl Machine {
         let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
         // The other recipients of a queue's forwarding rules have had their copies of a retried message.
         let retry_queue = match destination {
-            Some(to) if matches!(action, AdminAction::Retry) && !to.is_topic() => self.destinations.find(to),
+            Some(to) if matches!(action, AdminAction::Retry) => self.destinations.find(to),
             _ => None,
         };
         // A message stays where it is if it is too expensive to route.
@@ -323,7 +327,6 @@ impl Machine {
             AdminAction::Copy(_) => return self.transfers.count(request, |counts| counts.rejected_full += 1),
             _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
         };
-        let removal = source.as_ref().and_then(|source| source.store_operation());
         let routed = match retry_queue {
             Some(queue) => Some(self.route(message, queue, NO_CONNECTION)),
             None => self.route_send(message, NO_CONNECTION),
@@ -332,13 +335,61 @@ impl Machine {
         if source.is_some() {
             self.charge(ticket, &mut routed);
         }
+        self.store_admin_transfer(request, routed, source, reason, Audience::All);
+    }
+
+    /// Moves a dead letter back into one subscription. The topic's other subscribers have had their copies.
+    fn retry_in_subscription(
+        &mut self,
+        request: RequestId,
+        at: EntryKey,
+        letter: &Message,
+        topic: &Destination,
+    ) {
+        let Some((subscription, target)) = self.failed_subscription(letter, topic) else {
+            return self.transfers.count(request, |counts| counts.without_destination += 1);
+        };
+        let mut message = letter.clone();
+        let headers = message.headers_mut();
+        (headers.destination, headers.expiration) = (Some(topic.clone()), None);
+        remove_failure(&mut message);
+        let ticket = self.ticket_of(at);
+        let source = self.begin_transfer(at, RemoveReason::MovedOut, None);
+        let message = self.cache.insert(Arc::new(message), target);
+        let copies = vec![(subscription, self.cache.share(&message))];
+        let mut routed = RoutedMessage { copies, ..self.routed_to(target, message) };
+        self.charge(ticket, &mut routed);
+        self.store_admin_transfer(request, routed, source, EnqueueReason::MovedIn, Audience::Copies);
+    }
+
+    /// Returns the durable subscription that `letter` names, if it still subscribes to `topic`.
+    fn failed_subscription(&self, letter: &Message, topic: &Destination) -> Option<(QueueKey, Target)> {
+        let text = |name| letter.properties().get(name).and_then(Value::as_str);
+        let client_id = text(CLIENT_ID).unwrap_or(SHARED_CLIENT_ID).into();
+        let name = SubscriptionName { client_id, name: text(SUBSCRIPTION)?.into() };
+        let queue = self.queue_of(&Recipient::Subscription(name))?;
+        let is_subscribed =
+            queue.destination().includes(topic) && !self.destinations.is_being_replaced(queue.key());
+        is_subscribed.then(|| (queue.key(), queue.target()))
+    }
+
+    fn store_admin_transfer(
+        &mut self,
+        request: RequestId,
+        routed: RoutedMessage,
+        source: Option<Box<RemovedEntry>>,
+        reason: EnqueueReason,
+        audience: Audience,
+    ) {
+        let removal = source.as_ref().and_then(|source| source.store_operation());
         if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
             let operations = removal.into_iter().chain([append]).collect();
-            self.writes.push_transfer(operations, OnStored::AdminTransfer { request, routed, source });
+            self.writes
+                .push_transfer(operations, OnStored::AdminTransfer { request, routed, source, audience });
         } else {
             // The target destination does not store the message, so enqueue it there before removing the
             // original from the store.
-            self.complete_admin_transfer(request, routed, source);
+            self.complete_admin_transfer(request, routed, source, audience);
             if let Some(removal) = removal {
                 self.writes.push(removal);
             }
@@ -354,10 +405,27 @@ impl Machine {
     pub(super) fn complete_admin_transfer(
         &mut self,
         request: RequestId,
-        routed: RoutedMessage,
+        mut routed: RoutedMessage,
         source: Option<Box<RemovedEntry>>,
+        audience: Audience,
     ) {
-        self.complete_transfer(routed, source);
+        match audience {
+            Audience::All => self.complete_transfer(routed, source),
+            Audience::Copies => {
+                for (subscription, copy) in std::mem::take(&mut routed.copies) {
+                    self.enqueue_charged(
+                        subscription,
+                        copy,
+                        EnqueueReason::MovedIn,
+                        routed.store_charge.as_ref(),
+                    );
+                }
+                self.cache.release_routed(routed);
+                if let Some(source) = source {
+                    source.entry.release(&mut self.cache);
+                }
+            }
+        }
         self.transfers.count(request, |counts| counts.done += 1);
     }
 

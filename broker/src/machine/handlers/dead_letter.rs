@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, Confirmation, ProviderError};
+use corriere_core::dead_letter::{Subscriber, is_returning};
+use corriere_core::provider::{Cause, Confirmation, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, DiscardReason, RedeliveryPolicy};
 use corriere_store::{EnqueueReason, RemoveReason};
 
@@ -14,12 +15,25 @@ use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, Position, QueueKey, RequestId, Target};
-use crate::machine::queue::{Entry, EntryState};
+use crate::machine::queue::{Entry, EntryState, Policy, QueueKind};
 use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 
 impl Machine {
+    /// Returns the queues for the failed and for the expired messages of `source`.
+    pub(crate) fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        let policy = Policy::resolve(self.destinations.config(), source);
+        let mut queues = Vec::from_iter(policy.dlq(source, true, false));
+        queues.extend(policy.expiry_queue(source, true));
+        queues.dedup();
+        queues
+    }
+
+    pub(crate) fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+        Arc::unwrap_or_clone(Policy::resolve(self.destinations.config(), destination).redelivery)
+    }
+
     /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter
     /// queue of a chain, it is parked instead: it stays there but is no longer delivered.
     pub(super) fn dead_letter(&mut self, at: EntryKey, cause: &Cause) {
@@ -100,6 +114,9 @@ impl Machine {
             self.context.schedule_queue(queue);
             return self.cancel_reservation(at, reserved_for);
         };
+        if !failure.is_some_and(|cause| is_returning(&message, &origin, cause)) {
+            subscriber_of(queue.kind()).sign(&mut message);
+        }
         message.headers_mut().expiration =
             queue.policy().dead_letter_expiration.map(|time| self.context.wall().saturating_add(time));
         let is_stored = queue.stores(entry.message());
@@ -288,6 +305,18 @@ impl Machine {
             }
         }
     }
+}
+
+fn subscriber_of(kind: &QueueKind) -> Subscriber {
+    let (kind, client_id) = match kind {
+        QueueKind::PointToPoint | QueueKind::NonDurable(_, None) => return Subscriber::default(),
+        QueueKind::NonDurable(_, Some(name)) => (SubscriptionKind::Shared(Arc::clone(name)), None),
+        QueueKind::Durable(_, it) if it.is_shared() => {
+            (SubscriptionKind::SharedDurable(Arc::clone(&it.name)), None)
+        }
+        QueueKind::Durable(_, it) => (SubscriptionKind::Durable(Arc::clone(&it.name)), Some(&*it.client_id)),
+    };
+    Subscriber::new(&kind, client_id, None)
 }
 
 /// Returns whether ActiveMQ's Java client rejected a message only because it had already received it. This

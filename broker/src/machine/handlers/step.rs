@@ -440,8 +440,8 @@ impl Machine {
                     Ok(()) => self.complete_transfer(routed, source),
                     Err(_) => self.defer_dead_letter(routed, source),
                 },
-                OnStored::AdminTransfer { request, routed, source } => match outcome {
-                    Ok(()) => self.complete_admin_transfer(request, routed, source),
+                OnStored::AdminTransfer { request, routed, source, audience } => match outcome {
+                    Ok(()) => self.complete_admin_transfer(request, routed, source, audience),
                     Err(_) => self.revert_admin_transfer(request, routed, source),
                 },
                 OnStored::Import { request, routed, duplicate_key } => {

@@ -8,6 +8,7 @@ use corriere_config::{ConfigError, ConfigErrors, DataSourceConfig};
 use corriere_container::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind,
 };
+use corriere_container::dead_letters::LetterTable;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
@@ -19,6 +20,7 @@ use sqlx::{Any, Database, Executor};
 #[cfg(feature = "postgres")]
 use super::own_pool::OwnPool;
 use super::target;
+use crate::dead_letters::DeadLetterTable;
 use crate::inbox::transaction_arguments;
 use crate::outbox::failover::Failover;
 use crate::outbox::{Outbox, OutboxOptions};
@@ -26,6 +28,8 @@ use crate::saga::SagaStore;
 
 /// The default of `outbox_poll_interval` if sends do not pass through the relay.
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The size of the pool for collected dead letters.
+const DEAD_LETTER_CONNECTIONS: u32 = 2;
 
 /// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
@@ -147,6 +151,13 @@ fn define_valid(
         #[cfg(feature = "postgres")]
         if let Some(pool) = own_pool {
             bean = pool.add_to(bean, &source, &failover).await.map_err(build_error)?;
+        }
+        if table.collect_dead_letters {
+            let options = PoolOptions::<Any>::new().max_connections(DEAD_LETTER_CONNECTIONS);
+            let options = failover.guard(source.dialect(), options.acquire_timeout(table.acquire_timeout));
+            let pool = source.pool(options).map_err(build_error)?;
+            let letters = DeadLetterTable::open(&source, pool, outbox.clone()).await.map_err(build_error)?;
+            bean = bean.and_interface::<_, dyn LetterTable>(&Bean::new(letters), Some(|it| it));
         }
         let mut store = None;
         if !sagas.is_empty()

@@ -25,8 +25,9 @@ use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
+use crate::dead_letters::RunningService;
 use crate::listener::{BoxFuture, ListenerDef};
-use crate::listener_container::{ContainerSet, DeliveryObserver};
+use crate::listener_container::{ContainerSet, DeliveryObserver, ListenerRegistry};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
 
@@ -413,6 +414,7 @@ impl ApplicationBuilder {
         }
         let containers = launcher.containers.clone();
         let app = Application {
+            dead_letters: RunningService::start(ListenerRegistry::new(&containers), &beans),
             containers,
             launcher,
             listeners,

@@ -31,6 +31,7 @@ use signals::Signals;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
+use crate::dead_letters::{DeadLetters, RunningService};
 use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
 use crate::observability::{Health, Monitor};
 
@@ -60,6 +61,7 @@ const SERVICE_PHASE: i32 = 0;
 pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the extensions.
     containers: ContainerSet,
+    dead_letters: RunningService,
     launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
     beans: Arc<Beans>,
@@ -220,6 +222,12 @@ impl Application {
         ListenerRegistrar(Arc::downgrade(&self.launcher))
     }
 
+    /// Returns a cloneable handle that counts, lists, retries and discards the dead letters of the listeners.
+    #[must_use]
+    pub fn dead_letters(&self) -> DeadLetters {
+        self.dead_letters.handle()
+    }
+
     /// Returns the listeners that the application started with, and their effective settings.
     #[must_use]
     pub fn listeners(&self) -> &[PlannedListener] {
@@ -337,12 +345,13 @@ impl Application {
     async fn finish_stop(self, deadline: Deadline, service_ended: CancellationToken) -> StopReport {
         let report = self.stop_listeners(deadline, &service_ended).await;
         service_ended.cancelled().await;
+        self.dead_letters.stop(deadline.left_for_closing()).await;
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();
         join_all(templates.iter().map(|template| close_template(template, deadline))).await;
         drop(templates);
-        let Self { containers, launcher, listeners, beans, extensions, monitor, .. } = self;
-        drop((containers, launcher, listeners, beans));
+        let Self { containers, dead_letters, launcher, listeners, beans, extensions, monitor, .. } = self;
+        drop((containers, dead_letters, launcher, listeners, beans));
         extensions.stop().await;
         drop(monitor);
         tracing::info!("application stopped");
@@ -395,6 +404,10 @@ mod tests {
     async fn failure_of_an_extension_during_shutdown_is_reported() {
         let app = Application {
             containers: ContainerSet::default(),
+            dead_letters: RunningService::start(
+                ListenerRegistry::new(&ContainerSet::default()),
+                &Beans::default(),
+            ),
             launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),

@@ -70,7 +70,8 @@ fn effective_settings(text: &str) -> String {
     for (_, table) in configuration.data_sources.iter() {
         let times =
             [table.acquire_timeout, table.outbox_poll_interval, table.outbox_lease, table.inbox_retention];
-        effective_settings.push(format!("{} {times:?}", table.max_connections));
+        effective_settings
+            .push(format!("{} {times:?} {}", table.max_connections, table.collect_dead_letters));
     }
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));

@@ -60,4 +60,8 @@ pub struct DataSourceConfig {
     /// How long the inbox remembers a processed message. A duplicate that arrives later is processed again.
     #[key(default = "168h", positive)]
     pub inbox_retention: Duration,
+    /// Whether to move the dead letters of the application's listeners from the broker into the table
+    /// `corriere_dead_letters`, where they can be listed, grouped and edited whatever the broker is. Set it on one data source.
+    #[key(default = false)]
+    pub collect_dead_letters: bool,
 }

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::commands::done;
 use super::error::RequestContext;
+use super::poison_notes;
 use super::state::{PendingAction, State, TransactedAcks};
 use super::subscription::{AckRange, Subscription};
 use crate::codec::structures::{AckType, MessageAck, Throwable, TransactionId as WireTransactionId};
@@ -127,7 +128,7 @@ impl State {
         let cause = if self.peer.dialect.has_failure_details() {
             RedeliveryRequest { delay: None, cause: cause.clone() }.to_throwable()
         } else {
-            java_throwable(&cause.text)
+            self.java_throwable(id, &cause.text)
         };
         self.send_acks(
             id,
@@ -191,17 +192,28 @@ impl State {
         self.send_oneway(MessageAck {
             ack_type: AckType::Poison,
             message_count: 1,
-            poison_cause: Some(self.undeliverable_cause(reason)),
+            poison_cause: Some(
+                self.undeliverable_cause(SubscriptionId(ack.consumer_id.value.cast_unsigned()), reason),
+            ),
             ..ack
         });
     }
 
-    fn undeliverable_cause(&self, reason: &str) -> Throwable {
+    fn undeliverable_cause(&self, id: SubscriptionId, reason: &str) -> Throwable {
         if self.peer.dialect.has_failure_details() {
             extensions::undeliverable(reason)
         } else {
-            java_throwable(reason)
+            self.java_throwable(id, reason)
         }
+    }
+
+    fn java_throwable(&self, id: SubscriptionId, text: &str) -> Throwable {
+        let notes = self
+            .subscriptions
+            .get(&id)
+            .and_then(|it| Some(poison_notes::write(it.listener()?, &it.subscriber)));
+        let message = Some(format!("{}{}", extensions::truncate(text), notes.unwrap_or_default()).into());
+        Throwable { class: POISON_CAUSE_CLASS.into(), message, ..Throwable::default() }
     }
 
     /// Removes a closed subscription once all its deliveries are settled.
@@ -210,9 +222,4 @@ impl State {
             self.remove_subscription(id, false);
         }
     }
-}
-
-fn java_throwable(text: &str) -> Throwable {
-    let message = Some(extensions::truncate(text).into());
-    Throwable { class: POISON_CAUSE_CLASS.into(), message, ..Throwable::default() }
 }

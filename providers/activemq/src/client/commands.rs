@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use corriere_core::provider::{
     Command, Confirmation, Credit, ProviderError, Receipt, Subscribe, SubscriptionKind,
@@ -273,6 +274,9 @@ impl State {
         let mut new =
             Subscription::new(subscription, session, consumer_id, wire_destination, flow, redelivery);
         new.has_window = has_window;
+        let kind =
+            info.subscription_name.clone().map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable);
+        new.subscriber = Subscriber::new(&kind, info.client_id.as_deref(), None);
         self.subscriptions.insert(subscription, new);
         let context = match (&info.subscription_name, &info.client_id) {
             (Some(name), Some(client_id)) => RequestContext::Durable {

@@ -25,12 +25,14 @@ impl State {
         let subscription = self.subscriptions.get_mut(&id)?;
         let (cause, rejected) = subscription.take_rejected(cause)?;
         let (session, queue) = (subscription.session, cause.dead_letter_queue.clone()?);
+        let subscriber = subscription.subscriber.clone();
         let producer = self.letter_producer(session);
         let mut receipt = done();
         for Rejected { arrival, message, failures } in rejected {
             let source = message.headers().destination.as_ref().unwrap_or(&queue);
             let mut letter = dead_letter::build(&message, source, &cause, failures, Clock::system().now());
             letter.headers_mut().destination = Some((*queue).clone());
+            subscriber.sign(&mut letter);
             self.letters_sent += 1;
             // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
             renew_id(

@@ -4,6 +4,7 @@ use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Cause, Confirmation, Event};
 
 use super::error::{RequestContext, to_provider_error};
+use super::poison_notes;
 use super::responses::ResponseStatus;
 use super::state::State;
 use super::subscription::Flow;
@@ -96,7 +97,13 @@ impl State {
             return;
         }
         let failures = u32::try_from(dispatch.redelivery_counter).unwrap_or(0);
-        match message.to_core(ConversionLimits::default()) {
+        let mut converted = message.to_core(ConversionLimits::default());
+        if let (Some(original), Ok(converted)) = (&message.original_destination, &mut converted)
+            && !self.peer.dialect.has_failure_details()
+        {
+            poison_notes::read(converted, original);
+        }
+        match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
                 let reason = format!("redelivery limit exceeded after {failures} failed deliveries");
                 if subscription.sends_letter_of(&converted) {

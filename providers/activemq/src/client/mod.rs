@@ -51,6 +51,7 @@ mod io_task;
 #[cfg(test)]
 mod mock_broker;
 mod outgoing;
+mod poison_notes;
 mod prefetch_window;
 mod pull;
 mod responses;
@@ -67,15 +68,18 @@ mod transactions;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::cargo_feature;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
+use corriere_core::{Destination, cargo_feature, dead_letter};
 
 use self::address::Address;
 use crate::codec::DEFAULT_MAXIMUM_FRAME_SIZE;
 use crate::codec::primitive::PrimitiveMap;
 use crate::dialect::Dialect;
+
+/// The dead-letter queue of an ActiveMQ with default settings.
+const SHARED_DLQ: &str = "ActiveMQ.DLQ";
 
 inventory::submit! { ProviderScheme { scheme: "tcp", open: |address| open("tcp", address) } }
 inventory::submit! { ProviderScheme { scheme: "nio", open: |address| open("nio", address) } }
@@ -104,6 +108,11 @@ struct TcpProvider {
 
 #[async_trait]
 impl Provider for TcpProvider {
+    /// The client cannot ask for the broker's configuration, so these are the defaults of Corriere and of ActiveMQ.
+    fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
+        [dead_letter::default_queue(source), Destination::queue(SHARED_DLQ)].into_iter().flatten().collect()
+    }
+
     /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
     fn profile(&self) -> Option<Profile> {
         Some(Profile {

@@ -53,6 +53,14 @@ impl Checkpoint {
         })
     }
 
+    /// Returns how many of the offsets in `log` are not settled.
+    pub(super) fn count_open(&self, log: Range<i64>) -> u64 {
+        let start = log.start.max(self.offset);
+        let length =
+            |range: Range<i64>| (range.end.min(log.end) - range.start.max(start)).max(0).cast_unsigned();
+        length(start..log.end).saturating_sub(self.settled_ranges().map(length).sum())
+    }
+
     /// Returns `true` if the next owner would skip the record at `offset`.
     pub(super) fn covers(&self, offset: i64) -> bool {
         let stored = Self::parse(self.offset, &self.to_metadata());

@@ -3,7 +3,9 @@
 
 mod checkpoint;
 mod client;
+mod counter;
 mod followers;
+mod group;
 mod health;
 mod ledger;
 mod member;
@@ -26,6 +28,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::checkpoint::{Checkpoint, Commit};
 use self::client::Rebalance;
+pub(crate) use self::counter::Counter;
+use self::group::group_of;
+pub(crate) use self::group::letter_group;
 use self::ledger::Ledger;
 use self::member::Member;
 use self::partition::Partition;
@@ -101,7 +106,7 @@ impl KafkaReceiver {
         cluster.prepare_dead_letter_topic(subscription).await;
 
         let topic: Arc<str> = names::topic(destination).into();
-        let group = group_of(subscription, settings, client_id);
+        let group = group_of(settings, destination, &subscription.kind, client_id, &subscription.cursor);
         let (mut properties, wake) = (cluster.properties.clone(), Arc::new(Notify::new()));
         // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
         properties.set("group.id", group.as_deref().or(settings.queue_group.as_deref()).unwrap_or(&topic));
@@ -564,19 +569,6 @@ impl Receiver for KafkaReceiver {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns the consumer group of `subscription`, unless it is private.
-fn group_of(subscription: &Subscription, settings: &Settings, client_id: Option<&str>) -> Option<String> {
-    let destination = &subscription.destination;
-    if let Some(group) = subscription.cursor.group.as_deref() {
-        Some(group.to_owned())
-    } else if destination.is_topic() {
-        names::subscription_group(&subscription.kind, client_id)
-    } else {
-        let configured = settings.queue_group.clone().filter(|_| !destination.is_temporary());
-        Some(configured.unwrap_or_else(|| names::queue_group(&names::topic(destination))))
     }
 }
 

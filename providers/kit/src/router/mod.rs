@@ -170,6 +170,11 @@ impl<L: Link> Router<L> {
                 let browser = self.browse(&destination).await;
                 browser.map(|it| self.browsers.start(&self.context, subscription, session, it, selector))
             }
+            Command::RemoveBrowsed { queue, position } => self.link.remove_browsed(&queue, position).await,
+            Command::Count { queue, group } => match self.link.count(&queue, group.as_deref()).await {
+                Ok(count) => return confirmer.confirm(Ok(Confirmation::Count(count))),
+                Err(error) => Err(error),
+            },
             Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
             Command::Begin { .. } | Command::Recover => {
                 Err(ProviderError::Unsupported(Capability::DistributedTransactions))

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::attempts::FailureOutcome;
+use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{Cause, Confirmer, Dispatch};
 use corriere_core::redelivery::RetryScope;
@@ -40,6 +41,7 @@ pub(super) struct Subscription {
     pub(super) flow: Flow,
     /// Whether the subscription has a prefetch window. `false` for browsers and zero-prefetch consumers.
     pub(super) has_window: bool,
+    pub(super) subscriber: Subscriber,
     redelivery: Redelivery,
     /// The messages that the broker considers unacknowledged, keyed by the order in which they arrived.
     unacked: NumberMap<UnackedMessage>,
@@ -143,6 +145,7 @@ impl Subscription {
             session,
             flow,
             has_window: false,
+            subscriber: Subscriber::default(),
             redelivery,
             unacked: NumberMap::default(),
             arrivals: 0,
@@ -393,6 +396,12 @@ impl Subscription {
         };
         let rejected: Vec<_> = self.rejected.drain(..).filter_map(describe).collect();
         (!rejected.is_empty()).then(|| (policy.attribute(cause), rejected))
+    }
+
+    /// Returns the listener that the consumer belongs to, unless the broker knows it itself.
+    pub(super) fn listener(&self) -> Option<&str> {
+        let Redelivery::Client(policy) = &self.redelivery else { return None };
+        policy.listener.as_deref()
     }
 
     /// Stops tracking a message whose letter has an outcome, and returns its ack range.

@@ -1,0 +1,225 @@
+//! The table in which an application collects its listeners' dead letters.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use async_trait::async_trait;
+use corriere_container::beans::Bean;
+use corriere_container::dead_letters::{CauseGroup, Census, LetterQuery, LetterTable, MAX_PAGE_BYTES};
+use corriere_container::job::{JobStore, JobStores};
+use corriere_core::codec::message::decode_message;
+use corriere_core::{ConnectionId, Destination, Message, NativeRecord, Timestamp, dead_letter, identity};
+use corriere_database::{DataSource, Dialect, Schema, SqlError, column};
+use futures_util::TryStreamExt;
+use sha2::{Digest, Sha256};
+use sqlx::{Any, AnyPool};
+
+use crate::outbox::{BeginWrite, Outbox, keys, row};
+
+const SCHEMA: Schema = Schema {
+    component: "dead_letters",
+    versions: &[&[
+        // `cause` is UTF-8, whatever the database's encoding is. `raw_headers` is empty unless the broker has such.
+        "CREATE TABLE IF NOT EXISTS corriere_dead_letters (id {serial}, listener {key} NOT NULL, \
+         letter_key {key} NOT NULL UNIQUE, cause_hash BIGINT NOT NULL, failed_at BIGINT NOT NULL, \
+         cause {blob} NOT NULL, raw_headers {blob} NOT NULL, message {blob} NOT NULL)",
+        "CREATE INDEX corriere_dead_letters_listener ON corriere_dead_letters (listener, id)",
+        "CREATE INDEX corriere_dead_letters_cause ON corriere_dead_letters (listener, cause_hash, id, failed_at)",
+    ]],
+};
+
+const MAX_COUNTED_LETTERS: u64 = 200_000;
+
+type RawHeaders = Vec<(String, Option<Vec<u8>>)>;
+
+#[derive(Debug)]
+pub(crate) struct DeadLetterTable {
+    pool: AnyPool,
+    dialect: Dialect,
+    outbox: Bean<Outbox>,
+}
+
+impl DeadLetterTable {
+    /// Creates or upgrades the table. `pool` must not be the application's, whose connections the handlers can use up.
+    pub(crate) async fn open(
+        source: &DataSource,
+        pool: AnyPool,
+        outbox: Bean<Outbox>,
+    ) -> Result<Self, SqlError> {
+        SCHEMA.migrate(source).await?;
+        Ok(Self { pool, dialect: source.dialect(), outbox })
+    }
+}
+
+#[async_trait]
+impl LetterTable for DeadLetterTable {
+    async fn add(&self, owner: &str, letters: Vec<&Message>) -> Result<()> {
+        let insert = format!(
+            "INSERT INTO corriere_dead_letters (listener, letter_key, cause_hash, failed_at, cause, raw_headers, message) \
+             VALUES (?, ?, ?, ?, ?, ?, ?) {}",
+            if self.dialect == Dialect::MySql {
+                "ON DUPLICATE KEY UPDATE id = id"
+            } else {
+                "ON CONFLICT DO NOTHING"
+            }
+        );
+        let (insert, mut copies) = (self.dialect.sql(&insert), HashMap::<String, u32>::new());
+        let mut transaction = self.pool.begin_write().await?;
+        for letter in letters {
+            let Columns { cause_hash, failed_at, cause, raw_headers, message } = Columns::of(letter)?;
+            // A crash before the acknowledgement brings the letter back. Two that only look alike must both be kept.
+            let identity = identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
+            let key = format!("{owner} {identity} {failed_at}");
+            let copy = *copies.entry(key.clone()).and_modify(|copy| *copy += 1).or_default();
+            sqlx::query(insert.clone())
+                .bind(listener(owner))
+                .bind(hex(&Sha256::digest(format!("{key} {copy}"))))
+                .bind(cause_hash)
+                .bind(failed_at)
+                .bind(cause)
+                .bind(raw_headers)
+                .bind(message)
+                .execute(&mut *transaction)
+                .await?;
+        }
+        Ok(transaction.commit().await?)
+    }
+
+    async fn census(&self, owner: &str) -> Result<Census> {
+        let rows = format!("FROM corriere_dead_letters WHERE listener = ? LIMIT {MAX_COUNTED_LETTERS}");
+        let select = format!(
+            "SELECT l.cause, g.letters, g.latest FROM (\
+                 SELECT COUNT(*) AS letters, MAX(failed_at) AS latest, MIN(id) AS oldest \
+                 FROM (SELECT id, cause_hash, failed_at {rows}) counted \
+                 GROUP BY cause_hash ORDER BY letters DESC, oldest LIMIT {}\
+             ) g JOIN corriere_dead_letters l ON l.id = g.oldest ORDER BY g.letters DESC, g.oldest",
+            CauseGroup::LIMIT
+        );
+        let select =
+            sqlx::query_as::<Any, (Vec<u8>, i64, i64)>(self.dialect.sql(&select)).bind(listener(owner));
+        let mut groups = Vec::new();
+        for (cause, count, latest) in select.fetch_all(&self.pool).await? {
+            let latest = (latest > 0).then_some(Timestamp(latest.unsigned_abs()));
+            groups.push(CauseGroup::new(
+                String::from_utf8_lossy(&cause).into_owned(),
+                count.unsigned_abs(),
+                latest,
+            ));
+        }
+        let mut count = groups.iter().map(|group| group.count).sum();
+        if groups.len() == CauseGroup::LIMIT {
+            let select = self.dialect.sql(&format!("SELECT COUNT(*) FROM (SELECT id {rows}) counted"));
+            let total: i64 = sqlx::query_scalar(select).bind(listener(owner)).fetch_one(&self.pool).await?;
+            count = total.unsigned_abs();
+        }
+        Ok(Census { count, is_complete: count < MAX_COUNTED_LETTERS, groups })
+    }
+
+    async fn last_id(&self, owner: &str) -> Result<u64> {
+        let select = self
+            .dialect
+            .sql("SELECT id FROM corriere_dead_letters WHERE listener = ? ORDER BY id DESC LIMIT 1");
+        let id: Option<i64> =
+            sqlx::query_scalar(select).bind(listener(owner)).fetch_optional(&self.pool).await?;
+        Ok(id.map_or(0, i64::unsigned_abs))
+    }
+
+    async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
+        let LetterQuery { cause, after, up_to, limit } = query;
+        let select = format!(
+            "SELECT id, raw_headers, message FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} \
+             ORDER BY id LIMIT {limit}",
+            if cause.is_some() { "AND cause_hash = ?" } else { "" }
+        );
+        let mut select = sqlx::query_as::<Any, (i64, Vec<u8>, Vec<u8>)>(self.dialect.sql(&select))
+            .bind(listener(owner))
+            .bind(id_column(after))
+            .bind(id_column(up_to));
+        if let Some(cause) = cause {
+            select = select.bind(hash(cause));
+        }
+        let (mut rows, mut letters, mut bytes) = (select.fetch(&self.pool), Vec::new(), 0);
+        while bytes < MAX_PAGE_BYTES
+            && let Some((id, raw_headers, message)) = rows.try_next().await?
+        {
+            bytes += message.len();
+            letters.push((id.unsigned_abs(), decode(&raw_headers, message)));
+        }
+        Ok(letters)
+    }
+
+    async fn replace(&self, id: u64, letter: &Message) -> Result<()> {
+        let Columns { cause_hash, failed_at, cause, message, .. } = Columns::of(letter)?;
+        let update = "UPDATE corriere_dead_letters SET cause_hash = ?, failed_at = ?, cause = ?, message = ? WHERE id = ?";
+        let update = sqlx::query(self.dialect.sql(update)).bind(cause_hash).bind(failed_at).bind(cause);
+        update.bind(message).bind(id_column(id)).execute(&self.pool).await?;
+        Ok(())
+    }
+
+    async fn remove(&self, id: u64) -> Result<()> {
+        let delete = sqlx::query(self.dialect.sql("DELETE FROM corriere_dead_letters WHERE id = ?"));
+        delete.bind(id_column(id)).execute(&self.pool).await?;
+        Ok(())
+    }
+
+    fn lease(&self, queue: Destination) -> Arc<dyn JobStore> {
+        self.outbox.job_store(queue)
+    }
+}
+
+/// The columns that a letter determines.
+struct Columns {
+    cause_hash: i64,
+    failed_at: i64,
+    cause: Vec<u8>,
+    raw_headers: Vec<u8>,
+    message: Vec<u8>,
+}
+
+impl Columns {
+    fn of(letter: &Message) -> Result<Self> {
+        let cause = dead_letter::cause_group(letter);
+        let headers = Vec::from_iter(letter.native_record().into_iter().flat_map(NativeRecord::headers));
+        Ok(Self {
+            cause_hash: hash(&cause),
+            failed_at: column(dead_letter::failed_at(letter).unwrap_or_default()),
+            cause: cause.into_bytes(),
+            raw_headers: if headers.is_empty() { Vec::new() } else { serde_json::to_vec(&headers)? },
+            message: row::encode(letter)?,
+        })
+    }
+}
+
+/// Returns a damaged row as its bytes, so that it can still be seen and discarded.
+fn decode(raw_headers: &[u8], message: Vec<u8>) -> Message {
+    let bytes = message.into();
+    let Some(mut letter) = decode_message(&bytes) else { return Message::from_bytes(bytes) };
+    if let Ok(headers) = serde_json::from_slice::<RawHeaders>(raw_headers) {
+        // The letter's properties have the position of its original.
+        let mut record = NativeRecord::new(Arc::default(), None, 0, None, letter.key().as_deref());
+        for (name, value) in &headers {
+            record.push_header(name, value.as_deref());
+        }
+        letter.set_native_record(record);
+    }
+    letter
+}
+
+fn listener(owner: &str) -> String {
+    keys::bounded(owner.to_owned())
+}
+
+fn id_column(id: u64) -> i64 {
+    i64::try_from(id).unwrap_or(i64::MAX)
+}
+
+fn hash(cause: &str) -> i64 {
+    let mut bytes = [0; 8];
+    bytes.copy_from_slice(&Sha256::digest(cause)[..8]);
+    i64::from_be_bytes(bytes)
+}
+
+fn hex(bytes: &[u8]) -> String {
+    format!("{bytes:02x?}").replace([',', ' ', '[', ']'], "")
+}

@@ -1,0 +1,149 @@
+//! Moves the dead letters of the application's listeners from the broker into the data source.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use super::error::{Problem, Result, in_time};
+use super::model::{Access, Filter};
+use super::owner::Owner;
+use super::service::{NO_QUEUE, Service};
+use super::source::{Reader, Source};
+use super::table::LetterTable;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
+const PAUSE_FACTOR: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+const PAGE_LETTERS: usize = 250;
+/// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
+const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
+
+/// Collects until the future is dropped. One listener at a time, so that two with one queue do not hide each other's letters.
+pub(super) async fn collect(service: &Service, table: &dyn LetterTable) {
+    let mut collectors = HashMap::<&'static str, Collector>::new();
+    loop {
+        let ids: Vec<_> = service.listeners.all().iter().map(|container| container.listener().id).collect();
+        collectors.retain(|id, _| ids.contains(id));
+        let mut counting_time = Duration::ZERO;
+        for id in ids {
+            let Ok(owner) = service.owner(id) else { continue };
+            let collector = collectors.entry(id).or_default();
+            let result = Box::pin(collector.poll(service, table, &owner)).await;
+            counting_time += std::mem::take(&mut collector.counting_time);
+            report(service, id, result);
+        }
+        sleep((counting_time * PAUSE_FACTOR).clamp(POLL_INTERVAL, MAX_PAUSE)).await;
+    }
+}
+
+fn report(service: &Service, listener: &'static str, result: Result<()>) {
+    let mut errors = service.collector_errors.lock();
+    match result {
+        // Another instance is collecting.
+        Ok(()) | Err(Problem::Busy) => _ = errors.remove(listener),
+        Err(problem) => {
+            let error = problem.of(listener);
+            if errors.insert(listener, format!("new letters are not being collected: {error}")).is_none() {
+                tracing::warn!(listener, %error, "cannot collect dead letters (`collect_dead_letters`); retrying");
+            }
+        }
+    }
+}
+
+/// What is remembered about one listener's queue.
+#[derive(Default)]
+struct Collector {
+    /// Set while the queue seems to have only the letters of others, which each pass must receive and give back.
+    lull: Option<Lull>,
+    passed_at: Option<Instant>,
+    counting_time: Duration,
+}
+
+struct Lull {
+    count: u64,
+    since: Instant,
+    length: Duration,
+}
+
+impl Collector {
+    async fn poll(&mut self, service: &Service, table: &dyn LetterTable, owner: &Arc<Owner>) -> Result<()> {
+        let source = in_time(service.broker_source(owner)).await?;
+        let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
+        let started_at = Instant::now();
+        let census = in_time(source.census()).await?;
+        // The first request for a count can have to connect.
+        if source.access() == Access::Full {
+            self.counting_time = started_at.elapsed();
+        }
+        let is_quiet =
+            self.lull.as_ref().is_some_and(|it| it.count == census.count && it.since.elapsed() < it.length);
+        let must_rejoin =
+            owner.log_group.is_some() && self.passed_at.is_none_or(|time| time.elapsed() >= REJOIN_INTERVAL);
+        if is_quiet || (census.count == 0 && census.is_complete && !must_rejoin) {
+            return Ok(());
+        }
+        if census.count == 0 && must_rejoin {
+            in_time(source.keep_position()).await?;
+            self.passed_at = Some(Instant::now());
+            return Ok(());
+        }
+        let mut reader = in_time(source.open(Filter::All, "")).await?;
+        let moved = move_all(&mut *reader, table, owner).await;
+        let leftovers = in_time(async { Ok(reader.close().await) }).await?;
+        service.forget_summary(owner.id);
+        let moved = moved?;
+        self.passed_at = Some(Instant::now());
+        if leftovers.has_returned_foreign {
+            self.begin_lull(&*source, owner, moved).await
+        } else {
+            self.lull = None;
+            Ok(())
+        }
+    }
+
+    /// Waits for the count to change. Another collector may have been holding our letters, so it also tries again, ever
+    /// more rarely.
+    async fn begin_lull(&mut self, source: &dyn Source, owner: &Owner, moved: u64) -> Result<()> {
+        let length = match &self.lull {
+            Some(previous) if moved == 0 => previous.length.saturating_mul(4),
+            Some(_) => first_lull(),
+            None => {
+                tracing::warn!(
+                    listener = owner.id,
+                    "the dead-letter queue is shared with other listeners, whose letters each collection has to receive and \
+                     give back; set `dead_letter_queue`"
+                );
+                first_lull()
+            }
+        };
+        let count = in_time(source.census()).await?.count;
+        self.lull = Some(Lull { count, since: Instant::now(), length });
+        Ok(())
+    }
+}
+
+/// Returns 2 to 6 s, at random, so that two collectors do not keep meeting.
+fn first_lull() -> Duration {
+    POLL_INTERVAL + Duration::from_millis(RandomState::new().hash_one(()) % 4_000)
+}
+
+/// Stores each letter before it removes it from the broker. Returns their number.
+async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owner) -> Result<u64> {
+    let (key, mut moved) = (owner.key(), 0);
+    loop {
+        let page = in_time(reader.take(PAGE_LETTERS)).await?;
+        if page.is_empty() {
+            return Ok(moved);
+        }
+        let letters: Vec<_> = page.iter().map(|held| held.letter()).collect();
+        in_time(async { Ok(table.add(&key, letters).await?) }).await?;
+        let removals: Vec<_> = page.iter().map(|held| held.remove()).collect();
+        in_time(try_join_all(removals)).await?;
+        moved += page.len() as u64;
+    }
+}

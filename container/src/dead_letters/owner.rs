@@ -1,0 +1,98 @@
+//! Knows where a listener's dead letters are, and tells them from those of others.
+
+use corriere_core::dead_letter::{self, Subscriber};
+use corriere_core::{
+    Clock, ConnectionFactory, Destination, Error, Message, RedeliveryPolicy, Selector, Value,
+};
+
+use super::model::DeadLetter;
+use crate::listener_container::{ContainerSettings, ListenerContainer};
+
+/// A listener, as far as its dead letters are concerned.
+#[derive(Debug)]
+pub(super) struct Owner {
+    pub(super) id: &'static str,
+    /// The listener's factory, without its client id.
+    pub(super) factory: ConnectionFactory,
+    pub(super) destination: Destination,
+    selector: Option<Selector>,
+    pub(super) subscriber: Subscriber,
+    /// The consumer group, if the dead-letter queue is a log that each group reads for itself.
+    pub(super) log_group: Option<String>,
+    /// The queues that can have the letters. Those of a wildcard are wildcards too.
+    pub(super) queues: Vec<Destination>,
+    pub(super) policy: RedeliveryPolicy,
+    pub(super) clock: Clock,
+}
+
+impl Owner {
+    pub(super) fn of(container: &ListenerContainer) -> Result<Self, Error> {
+        let settings = container.settings();
+        let ContainerSettings { factory, destination, subscription, cursor, .. } = settings;
+        let provider = factory.provider()?;
+        let log_group = provider.consumer_group(destination, subscription, factory.client_id(), cursor);
+        let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
+        if queues.is_empty() {
+            for queue in destination.members().flat_map(|source| provider.dead_letter_queues(&source)) {
+                if !queues.contains(&queue) {
+                    queues.push(queue);
+                }
+            }
+        }
+        Ok(Self {
+            id: container.listener().id,
+            factory: factory.clone().without_client_id(),
+            destination: destination.clone(),
+            selector: settings.selector.clone(),
+            subscriber: Subscriber::new(
+                subscription,
+                factory.client_id(),
+                log_group.as_deref().or(cursor.group.as_deref()),
+            ),
+            log_group,
+            queues,
+            policy: settings.redelivery().apply_to(&provider.redelivery_policy(destination)),
+            clock: settings.clock.clone(),
+        })
+    }
+
+    /// Returns a name that also differs between services whose listeners have the same id.
+    pub(super) fn key(&self) -> String {
+        let parts = self.subscriber.properties().map(|(_, value)| value);
+        Vec::from_iter([self.id].into_iter().chain(parts)).join(" ")
+    }
+
+    /// Returns whether this listener's consumer has given up on `letter`.
+    pub(super) fn owns(&self, letter: &Message) -> bool {
+        let Some(origin) = letter.original_destination() else { return false };
+        if !self.destination.includes(&origin) || !self.subscriber.is_named_by(letter) {
+            return false;
+        }
+        match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
+            Some(listener) => listener == self.id,
+            // The message has expired, or the broker has counted its crashes. It belongs to whoever would have got it.
+            None if origin.is_topic() => self.subscriber.has_subscription(),
+            None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),
+        }
+    }
+
+    /// Returns the message that has become `letter`.
+    pub(super) fn restore(&self, letter: &Message) -> Message {
+        dead_letter::restore(letter, &self.origin_of(letter))
+    }
+
+    pub(super) fn describe(&self, id: String, letter: &Message) -> DeadLetter {
+        DeadLetter {
+            id,
+            cause: dead_letter::cause(letter).to_owned(),
+            failed_at: dead_letter::failed_at(letter),
+            attempts: dead_letter::attempts(letter),
+            origin: self.origin_of(letter),
+            message: self.restore(letter),
+        }
+    }
+
+    fn origin_of(&self, letter: &Message) -> Destination {
+        letter.original_destination().unwrap_or_else(|| self.destination.clone())
+    }
+}

@@ -1,0 +1,199 @@
+//! A connection on which a message from this process looks like one from the broker.
+//!
+//! A handler needs a real session for its sends, its reply and its transaction. This connection forwards those to the
+//! broker. It keeps only the commands for its own subscriptions, each of which delivers one message once.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::provider::{
+    Ack, AckKind, Capabilities, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Provider,
+    ProviderConnection, ProviderError, Receipt, Subscribe,
+};
+use corriere_core::{
+    Clock, Connection, ConnectionFactory, ConnectionId, Consumer, Destination, Error, Message, Session,
+    SessionId, SubscriptionId, TransactionId,
+};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// One delivery of a message.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) message: Arc<Message>,
+    pub(super) delivery_count: u32,
+    pub(super) is_last: bool,
+    /// Gets the ack that settles the delivery. It is dropped if the session ends first.
+    pub(super) verdict: oneshot::Sender<AckKind>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Loopback {
+    pub(super) connection: Connection,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The attempts whose consumers are being opened, by the queue that each will ask for.
+    expected: HashMap<Destination, Attempt>,
+    subscriptions: HashMap<SubscriptionId, Local>,
+}
+
+#[derive(Debug)]
+struct Local {
+    session: SessionId,
+    /// `None` once the delivery is settled.
+    verdict: Option<oneshot::Sender<AckKind>>,
+    /// The open transaction that has acknowledged the delivery.
+    transaction: Option<TransactionId>,
+}
+
+impl Loopback {
+    pub(super) async fn connect(factory: &ConnectionFactory) -> Result<Self, Error> {
+        let state = Arc::<Mutex<State>>::default();
+        let provider = LoopbackProvider { broker: factory.provider()?, state: Arc::clone(&state) };
+        // The listener's own connection has the client id.
+        let connection = factory.clone().without_client_id().create_connection_to(&provider).await?;
+        connection.start()?;
+        Ok(Self { connection, state })
+    }
+
+    /// Opens a consumer whose buffer holds the message of `attempt`. The broker never learns of its queue.
+    pub(super) async fn consumer(&self, session: &Session, attempt: Attempt) -> Result<Consumer, Error> {
+        let queue = Destination::queue(&format!("retry.{}", ConnectionId::unique()))?;
+        self.state.lock().expected.insert(queue.clone(), attempt);
+        let consumer = session.create_consumer_with_prefetch(&queue, 1).await;
+        self.state.lock().expected.remove(&queue);
+        consumer
+    }
+}
+
+#[derive(Debug)]
+struct LoopbackProvider {
+    broker: Arc<dyn Provider>,
+    state: Arc<Mutex<State>>,
+}
+
+#[async_trait]
+impl Provider for LoopbackProvider {
+    fn clock(&self) -> Clock {
+        self.broker.clock()
+    }
+
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let broker = self.broker.connect(options, Arc::clone(&sink)).await?;
+        Ok(Arc::new(LoopbackConnection { broker, sink, state: Arc::clone(&self.state) }))
+    }
+}
+
+#[derive(Debug)]
+struct LoopbackConnection {
+    broker: Arc<dyn ProviderConnection>,
+    sink: Arc<dyn DeliverySink>,
+    state: Arc<Mutex<State>>,
+}
+
+impl ProviderConnection for LoopbackConnection {
+    fn capabilities(&self) -> Capabilities {
+        self.broker.capabilities()
+    }
+
+    fn submit(&self, command: Command) -> Receipt {
+        let is_local = match &command {
+            Command::OpenSubscription(subscribe) => self.open(subscribe),
+            Command::Acknowledge(ack) => self.state.lock().acknowledge(ack),
+            Command::MarkDelivered { subscription, .. }
+            | Command::GrantCredit { subscription, .. }
+            | Command::Drain { subscription }
+            | Command::SetPrefetch { subscription, .. }
+            | Command::CloseSubscription { subscription, .. } => {
+                self.state.lock().subscriptions.contains_key(subscription)
+            }
+            Command::Commit { transaction, .. } => {
+                let acknowledged = self.state.lock().end_transaction(transaction);
+                return self.commit(command, acknowledged);
+            }
+            Command::Rollback { transaction, .. } => {
+                self.state.lock().end_transaction(transaction);
+                false
+            }
+            Command::CloseSession { session } => {
+                self.state.lock().subscriptions.retain(|_, local| local.session != *session);
+                false
+            }
+            _ => false,
+        };
+        if is_local { Receipt::ready(Ok(Confirmation::Done)) } else { self.broker.submit(command) }
+    }
+}
+
+impl LoopbackConnection {
+    /// Delivers the message that `subscribe` asks for. Returns `false` if it asks for a queue of the broker.
+    fn open(&self, subscribe: &Subscribe) -> bool {
+        let Subscribe { subscription, session, .. } = *subscribe;
+        let mut state = self.state.lock();
+        let Some(attempt) = state.expected.remove(&subscribe.destination) else { return false };
+        let Attempt { message, delivery_count, is_last: is_last_attempt, verdict } = attempt;
+        state
+            .subscriptions
+            .insert(subscription, Local { session, verdict: Some(verdict), transaction: None });
+        drop(state);
+        let dispatch =
+            Dispatch { subscription, number: 1, epoch: 0, message, delivery_count, is_last_attempt };
+        self.sink.deliver(vec![dispatch]);
+        true
+    }
+
+    /// Commits the sends of a transaction, and only then lets its ack count.
+    fn commit(&self, command: Command, acknowledged: Option<SubscriptionId>) -> Receipt {
+        let committed = self.broker.submit(command);
+        let Some(subscription) = acknowledged else { return committed };
+        let (state, (confirmer, receipt)) = (Arc::clone(&self.state), Receipt::pending());
+        tokio::spawn(async move {
+            let outcome = committed.await;
+            if outcome.is_ok()
+                && let Some(local) = state.lock().subscriptions.get_mut(&subscription)
+            {
+                local.settle(AckKind::Standard);
+            }
+            confirmer.confirm(outcome);
+        });
+        receipt
+    }
+}
+
+impl State {
+    /// Returns `false` if `ack` is for a subscription of the broker.
+    fn acknowledge(&mut self, ack: &Ack) -> bool {
+        let Some(local) = self.subscriptions.get_mut(&ack.subscription) else { return false };
+        match &ack.kind {
+            AckKind::Delivered | AckKind::Retained | AckKind::PossiblyDelivered => {}
+            _ if ack.transaction.is_some() => local.transaction.clone_from(&ack.transaction),
+            kind => local.settle(kind.clone()),
+        }
+        true
+    }
+
+    /// Returns the subscription whose delivery `transaction` has acknowledged.
+    fn end_transaction(&mut self, transaction: &TransactionId) -> Option<SubscriptionId> {
+        let mut subscriptions = self.subscriptions.iter_mut();
+        let (id, local) = subscriptions.find(|(_, local)| local.transaction.as_ref() == Some(transaction))?;
+        local.transaction = None;
+        Some(*id)
+    }
+}
+
+impl Local {
+    fn settle(&mut self, kind: AckKind) {
+        if let Some(verdict) = self.verdict.take() {
+            // The retry may have been given up, and then keeps the dead letter.
+            _ = verdict.send(kind);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The dead letters that wait for a listener's workers during a retry.
+
+use std::collections::{HashSet, VecDeque};
+
+use corriere_core::Delivery;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::loopback::{Attempt, Loopback};
+
+/// Hands dead letters to the workers, and keeps one from running beside another message of its group.
+///
+/// The broker keeps a group's messages apart, but knows nothing of a retried one. During a retry, the workers therefore
+/// [enter](Self::enter) the group of each message. A letter with a group waits until all of them do that.
+#[derive(Debug, Default)]
+pub(super) struct Offers {
+    state: Mutex<State>,
+    group_left: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The connection of the running retry.
+    loopback: Option<Loopback>,
+    waiting: VecDeque<Attempt>,
+    /// The workers that have learnt of the running retry.
+    aware: HashSet<u64>,
+    /// The groups that have a message in a handler.
+    entered: HashSet<String>,
+}
+
+impl Offers {
+    pub(super) fn begin(&self, loopback: Loopback) {
+        self.state.lock().loopback = Some(loopback);
+    }
+
+    pub(super) fn end(&self) {
+        let mut state = self.state.lock();
+        state.waiting.clear();
+        state.aware.clear();
+        state.loopback = None;
+    }
+
+    pub(super) fn add(&self, attempt: Attempt) {
+        self.state.lock().waiting.push_back(attempt);
+    }
+
+    /// Drops the attempts that no worker has taken.
+    pub(super) fn withdraw(&self) {
+        self.state.lock().waiting.clear();
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.state.lock().waiting.is_empty()
+    }
+
+    /// Returns whether a retry is running. If so, `worker` must enter the group of each message from now on.
+    pub(super) fn inform(&self, worker: u64) -> bool {
+        let mut state = self.state.lock();
+        let is_running = state.loopback.is_some();
+        if is_running {
+            state.aware.insert(worker);
+        }
+        is_running
+    }
+
+    /// Takes the oldest attempt that can start, and enters its group. `workers` are those that have a session.
+    pub(super) fn take(&self, workers: &[u64]) -> Option<(Loopback, Attempt, Entered<'_>)> {
+        let mut state = self.state.lock();
+        let loopback = state.loopback.clone()?;
+        let are_aware = workers.iter().all(|worker| state.aware.contains(worker));
+        let can_start = |attempt: &Attempt| {
+            attempt.message.group_id().is_none_or(|group| are_aware && !state.entered.contains(group))
+        };
+        let position = state.waiting.iter().position(can_start)?;
+        let attempt = state.waiting.remove(position)?;
+        let groups = Vec::from_iter(attempt.message.group_id().map(str::to_owned));
+        state.entered.extend(groups.iter().cloned());
+        Some((loopback, attempt, Entered { offers: self, groups }))
+    }
+
+    /// Waits until no handler has a message of the groups of `deliveries`. Cancel safe.
+    pub(super) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
+        let groups: Vec<_> = deliveries.iter().filter_map(|it| it.group_id()).map(str::to_owned).collect();
+        loop {
+            let left = self.group_left.notified();
+            {
+                let mut state = self.state.lock();
+                if !groups.iter().any(|group| state.entered.contains(group)) {
+                    state.entered.extend(groups.iter().cloned());
+                    return Entered { offers: self, groups };
+                }
+            }
+            left.await;
+        }
+    }
+}
+
+/// The groups of a running handler, which it leaves when this value is dropped.
+pub(super) struct Entered<'a> {
+    offers: &'a Offers,
+    groups: Vec<String>,
+}
+
+impl Drop for Entered<'_> {
+    fn drop(&mut self) {
+        let mut state = self.offers.state.lock();
+        for group in &self.groups {
+            state.entered.remove(group);
+        }
+        self.offers.group_left.notify_waiters();
+    }
+}

@@ -1,0 +1,66 @@
+//! Counts the records that a consumer group has yet to consume, without joining it.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use corriere_core::Destination;
+use corriere_core::provider::ProviderError;
+use rdkafka::error::{KafkaError, KafkaResult};
+use tokio::sync::Mutex;
+
+use super::checkpoint::Checkpoint;
+use super::member::Member;
+use crate::blocking::Detached;
+use crate::cluster::{Cluster, retry};
+use crate::error::{self, Operation};
+use crate::names;
+
+/// The client for each topic and group that has been counted. A count is repeated every few seconds.
+#[derive(Default)]
+pub(crate) struct Counter(Mutex<HashMap<(String, String), Detached<Member>>>);
+
+impl Counter {
+    pub(crate) async fn count(
+        &self,
+        cluster: &Arc<Cluster>,
+        queue: &Destination,
+        group: Option<&str>,
+    ) -> Result<u64, ProviderError> {
+        let topic = &*names::topic(queue);
+        let failed = |error: KafkaError| error::convert(&error, Operation::Read { topic, group });
+        let ranges = retry(|| cluster.log_ranges(topic)).await.map_err(failed)?;
+        let mut checkpoints = vec![None; ranges.len()];
+        if let Some(group) = group
+            && ranges.iter().any(|range| !range.is_empty())
+        {
+            let ids = Vec::from_iter(0..ranges.len() as i32);
+            checkpoints = self.committed(cluster, topic, group, &ids).await.map_err(failed)?;
+        }
+        let counts =
+            ranges.into_iter().zip(checkpoints).map(|(range, it)| it.unwrap_or_default().count_open(range));
+        Ok(counts.sum())
+    }
+
+    async fn committed(
+        &self,
+        cluster: &Cluster,
+        topic: &str,
+        group: &str,
+        partitions: &[i32],
+    ) -> KafkaResult<Vec<Option<Checkpoint>>> {
+        let (mut members, key) = (self.0.lock().await, (topic.to_owned(), group.to_owned()));
+        let member = if let Some(member) = members.remove(&key) {
+            member
+        } else {
+            let mut properties = cluster.properties.clone();
+            properties.set("group.id", group);
+            Member::create(properties, cluster.tokens.clone(), topic.into(), Arc::default()).await?
+        };
+        let checkpoints = tokio::select! {
+            checkpoints = retry(|| member.committed(partitions)) => checkpoints?,
+            error = member.wait_for_refusal() => return Err(error),
+        };
+        members.insert(key, member);
+        Ok(checkpoints)
+    }
+}

@@ -1,0 +1,113 @@
+//! The application's dead-letter API. Each broker is started once, and runs the same scenarios.
+
+mod crash;
+mod handlers;
+mod scenarios;
+mod support;
+
+use corriere_tests::databases::Database;
+use corriere_tests::kafka::Kafka;
+use corriere_tests::nats::Nats;
+
+use self::support::Setup;
+use crate::peer::{Peer, shared_postgres};
+
+/// Runs the scenarios of a broker that can be browsed.
+async fn with_browser(setup: impl Fn() -> Setup) {
+    tokio::join!(
+        Box::pin(crash::retry_of_one_cause_survives_a_kill(setup())),
+        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup())),
+        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
+        Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
+    );
+}
+
+/// Runs the scenarios of a broker that cannot.
+async fn without_browser(setup: impl Fn() -> Setup) {
+    tokio::join!(
+        Box::pin(crash::retry_of_one_cause_survives_a_kill(setup().collecting())),
+        Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
+        Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
+        Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_on_the_embedded_broker() {
+    with_browser(Setup::embedded).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_on_a_corriere_server() {
+    let peer = Peer::corriere().await;
+    with_browser(|| Setup::remote(peer.url())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn dead_letters_on_activemq() {
+    let peer = Peer::activemq();
+    with_browser(|| Setup::remote(peer.url())).await;
+    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(Setup::remote(peer.url()), 450)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn dead_letters_on_postgres() {
+    let database = shared_postgres().create("dead_letters");
+    let separator = if database.contains('?') { '&' } else { '?' };
+    let url = format!("{database}{separator}postgres.lease=5000");
+    with_browser(|| Setup::remote(&url)).await;
+    Box::pin(scenarios::letters_are_listed_edited_and_discarded(
+        Setup::remote(&url).collecting_in(&database),
+    ))
+    .await;
+    Box::pin(handlers::inbox_handles_a_retried_letter_once(
+        Setup::remote(&database).with_database(&database),
+    ))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask soak`"]
+async fn dead_letters_in_mariadb() {
+    let database = Database::mariadb();
+    Box::pin(scenarios::letters_are_listed_edited_and_discarded(
+        Setup::embedded().collecting_in(&database.url()),
+    ))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn dead_letters_on_rabbitmq() {
+    let peer = Peer::rabbitmq();
+    without_browser(|| Setup::remote(peer.url()).without_groups()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn dead_letters_on_nats() {
+    let nats = Nats::start(1, "");
+    without_browser(|| Setup::remote(&nats.url()).without_groups()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
+async fn dead_letters_on_kafka() {
+    let setup = || Setup::remote(&format!("{}?kafka.partitions=1", Kafka::shared().url()));
+    tokio::join!(
+        without_browser(setup),
+        Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup())),
+        Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup().collecting())),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn actions_reach_beyond_the_letters_that_a_summary_counts() {
+    let setup = Setup::embedded().in_memory();
+    Box::pin(scenarios::actions_reach_beyond_what_a_summary_counts(setup, 10_050)).await;
+}

@@ -1,0 +1,272 @@
+//! What must hold on each broker.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use corriere::core::{Body, NativeRecord, SendOptions};
+use corriere::dead_letters::{Access, DeadLetter, DeadLetterError, Edit, Selection};
+use corriere::listener::ListenerDef;
+use corriere::prelude::*;
+use corriere_core::{AcknowledgeMode, Destination, Message};
+use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+
+use super::support::{Handler, OUTAGE, Setup, causes, outage, sorted, tally, wait_for_count};
+
+fn number_of(letter: &DeadLetter) -> u64 {
+    letter.message.text().unwrap().parse().unwrap()
+}
+
+pub(super) async fn letters_are_listed_edited_and_discarded(setup: Setup) {
+    let handler =
+        Handler::failing(|number| if number < 5 { outage(number) } else { Some("too\0large".into()) });
+    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let letters = app.dead_letters();
+    setup.send(&app, &setup.name, 0..8).await;
+    let summary = wait_for_count(&letters, "orders", 8).await;
+    assert_eq!((summary.access, summary.is_complete, summary.advice.as_deref()), (Access::Full, true, None));
+    assert_eq!(causes(&summary), [(OUTAGE, 5), ("too\0large", 3)]);
+
+    let (mut listed, mut cursor) = (Vec::new(), None::<String>);
+    loop {
+        let page = letters.list("orders", Some(OUTAGE), cursor.as_deref(), 2).await.unwrap();
+        assert!(page.letters.len() <= 2);
+        listed.extend(page.letters);
+        cursor = page.next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    listed.sort_by_key(number_of);
+    assert_eq!(Vec::from_iter(listed.iter().map(number_of)), [0, 1, 2, 3, 4]);
+    let letter = letters.get("orders", &listed[3].id).await.unwrap();
+    assert_eq!(
+        (letter.cause.as_str(), &letter.origin),
+        ("payment for order 3 timed out", &queue(&setup.name))
+    );
+    assert_eq!(letter.message.headers().destination.as_ref(), Some(&letter.origin));
+    assert!(letter.message.properties().names().all(|name| !name.starts_with("dlq")), "{letter:?}");
+    let invalid = letters.list("orders", None, Some("x"), 1).await;
+    assert!(matches!(invalid, Err(DeadLetterError::Invalid { .. })), "{invalid:?}");
+
+    // They fail again, with fresh attempts and another cause.
+    handler.fail(|_| Some("still down".into()));
+    assert_eq!(tally(letters.retry("orders", Selection::cause(OUTAGE)).await.unwrap()), [0, 5, 0]);
+    let mut calls = handler.calls();
+    calls.sort_unstable();
+    assert_eq!(calls, Vec::from_iter((0..5).flat_map(|number| [(number, 1), (number, 2)])));
+    assert_eq!(causes(&wait_for_count(&letters, "orders", 8).await), [("still down", 5), ("too\0large", 3)]);
+
+    handler.fail(|number| (5..100).contains(&number).then(|| "too large".into()));
+    let large = letters.list("orders", Some("too\0large"), None, 10).await.unwrap().letters;
+    let forged =
+        letters.retry_edited("orders", &large[0].id, Edit::default().remove_property("dlqListener")).await;
+    assert!(matches!(forged, Err(DeadLetterError::Invalid { .. })), "{forged:?}");
+    let edit = Edit::default().body(Body::text("100")).set_property("edited", true);
+    assert_eq!(tally(letters.retry_edited("orders", &large[0].id, edit).await.unwrap()), [1, 0, 0]);
+    assert_eq!(handler.handled(), [100]);
+    let gone = letters.retry("orders", Selection::ids([&large[0].id])).await;
+    assert!(matches!(gone, Err(DeadLetterError::UnknownLetter { .. })), "{gone:?}");
+
+    assert_eq!(tally(letters.discard("orders", Selection::ids([&large[1].id])).await.unwrap()), [0, 0, 1]);
+    let edit = Edit::default().body(Body::text("99")).set_property("edited", true);
+    assert_eq!(tally(letters.retry_edited("orders", &large[2].id, edit).await.unwrap()), [0, 1, 0]);
+    let edited = letters.list("orders", Some("too large"), None, 10).await.unwrap().letters;
+    assert_eq!((edited.len(), number_of(&edited[0]), edited[0].attempts), (1, 99, Some(2)));
+    assert_eq!(edited[0].message.property::<bool>("edited").unwrap(), Some(true));
+    assert_eq!(tally(letters.discard("orders", Selection::cause("too large")).await.unwrap()), [0, 0, 1]);
+
+    let reported = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&reported);
+    let retry = letters.retry("orders", Selection::all().limit(2));
+    let retry = retry.on_progress(move |progress| counter.store(progress.handled, Ordering::Relaxed));
+    assert_eq!((tally(retry.await.unwrap()), reported.load(Ordering::Relaxed)), ([2, 0, 0], 2));
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [3, 0, 0]);
+    assert_eq!(sorted(handler.handled()), [0, 1, 2, 3, 4, 100]);
+    assert_eq!(letters.summary("orders").await.unwrap().count, 0);
+    or_timeout(app.stop()).await;
+}
+
+/// The other service has a listener with the same id, and the same name for its subscription.
+pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
+    let subscriber = |handler: &Handler, service: &str| {
+        let client_id = format!("{}-{service}", setup.name);
+        handler.listener("orders").topic(&setup.name).set("durable", "true").set("client_id", client_id)
+    };
+    let failing_on = |remainder| {
+        Handler::failing(move |number| if number % 2 == remainder { outage(number) } else { None })
+    };
+    let (theirs, ours) = (failing_on(0), failing_on(1));
+    // The services take turns, because an embedded broker serves one process.
+    or_timeout(setup.start([subscriber(&ours, "ours")]).await.stop()).await;
+    let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
+    setup.send(&app, &format!("topic://{}", setup.name), 0..6).await;
+    wait_for_count(&app.dead_letters(), "orders", 3).await;
+    wait_until("they have handled the others", || theirs.handled().len() == 3).await;
+    or_timeout(app.stop()).await;
+
+    let app = setup.start([subscriber(&ours, "ours")]).await;
+    let letters = app.dead_letters();
+    let is_ordered = letters.summary("orders").await.unwrap().access == Access::Ordered;
+    wait_for_count(&letters, "orders", if is_ordered { 6 } else { 3 }).await;
+    wait_until("we have handled the others", || ours.handled().len() == 3).await;
+    ours.repair();
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [3, 0, 0]);
+    assert_eq!(sorted(ours.handled()), [0, 1, 2, 3, 4, 5]);
+    assert_eq!(letters.discard("orders", Selection::all()).await.unwrap().discarded, 0);
+    or_timeout(app.stop()).await;
+
+    theirs.repair();
+    let app = setup.start_without_database([subscriber(&theirs, "theirs")]).await;
+    assert_eq!(app.dead_letters().retry("orders", Selection::all()).await.unwrap().handled, 3);
+    assert_eq!(sorted(theirs.handled()), [0, 1, 2, 3, 4, 5]);
+    or_timeout(app.stop()).await;
+}
+
+pub(super) async fn without_a_table_letters_are_counted_and_retried_in_order(setup: Setup) {
+    let (setup, handler) = (setup.without_groups(), Handler::failing(outage));
+    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let letters = app.dead_letters();
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 0, 0]);
+    setup.send(&app, &setup.name, 0..10).await;
+    let summary = wait_for_count(&letters, "orders", 10).await;
+    assert_eq!((summary.access, causes(&summary)), (Access::Ordered, Vec::new()));
+    assert!(summary.advice.unwrap().contains("collect_dead_letters"));
+    for refusal in [
+        letters.list("orders", None, None, 10).await.unwrap_err(),
+        letters.retry("orders", Selection::cause(OUTAGE)).await.unwrap_err(),
+        letters.discard("orders", Selection::ids(["1"])).await.unwrap_err(),
+    ] {
+        assert!(matches!(refusal, DeadLetterError::Refused { .. }), "{refusal}");
+        assert!(refusal.to_string().contains("collect_dead_letters"), "{refusal}");
+    }
+
+    handler.repair();
+    assert_eq!(tally(letters.retry("orders", Selection::all().limit(3)).await.unwrap()), [3, 0, 0]);
+    assert_eq!(handler.handled(), [0, 1, 2]);
+    assert_eq!(tally(letters.discard("orders", Selection::all().limit(2)).await.unwrap()), [0, 0, 2]);
+    handler.fail(|_| Some("still down".into()));
+    wait_for_count(&letters, "orders", 5).await;
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 5, 0]);
+    assert_eq!(handler.calls().len(), 10);
+    wait_for_count(&letters, "orders", 5).await;
+    or_timeout(app.stop()).await;
+
+    // Following the advice also brings in the letters from before.
+    let setup = setup.collecting();
+    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    assert_eq!(causes(&wait_for_count(&app.dead_letters(), "orders", 5).await), [("still down", 5)]);
+    let listed = app.dead_letters().list("orders", None, None, 10).await.unwrap().letters;
+    assert_eq!(sorted(listed.iter().map(number_of).collect()), [5, 6, 7, 8, 9]);
+    or_timeout(app.stop()).await;
+}
+
+pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
+    const MODES: [&str; 4] = ["auto", "client", "transacted", "manual"];
+    let (handler, replies) = (Handler::failing(outage), Handler::failing(|_| None));
+    let (replies_queue, input) =
+        (format!("{}.replies", setup.name), |mode: &str| format!("{}.{mode}", setup.name));
+    let forwarder = |mode: &'static str| {
+        let handler = handler.clone();
+        let forward = async move |number: u64, delivery: Delivery| {
+            handler.call(number, delivery.delivery_count())?;
+            if mode == "manual" {
+                // The worker has long moved on.
+                tokio::spawn(async move {
+                    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+                    delivery.acknowledge().await.unwrap();
+                });
+            }
+            Ok::<_, ListenerError>(number)
+        };
+        ListenerDef::new(mode, forward)
+            .queue(input(mode))
+            .set("acknowledge", mode)
+            .set("send_to", &replies_queue)
+    };
+    let listeners =
+        MODES.map(forwarder).into_iter().chain([replies.listener("replies").queue(&replies_queue)]);
+    let app = setup.start(listeners).await;
+    let letters = app.dead_letters();
+    for (number, mode) in (0..).zip(MODES) {
+        setup.send(&app, &input(mode), [number]).await;
+    }
+    for mode in MODES {
+        wait_for_count(&letters, mode, 1).await;
+    }
+    assert_eq!(tally(letters.retry("transacted", Selection::all()).await.unwrap()), [0, 1, 0]);
+    handler.repair();
+    for mode in MODES {
+        assert_eq!(tally(letters.retry(mode, Selection::all()).await.unwrap()), [1, 0, 0], "{mode}");
+        wait_for_count(&letters, mode, 0).await;
+    }
+    wait_until("the replies have arrived", || replies.handled().len() >= MODES.len()).await;
+    assert_eq!(sorted(replies.handled()), [0, 1, 2, 3]);
+    or_timeout(app.stop()).await;
+}
+
+pub(super) async fn raw_headers_outlast_a_failed_retry(setup: Setup) {
+    let (handler, seen) = (Handler::failing(outage), Arc::new(Mutex::new(Vec::new())));
+    let (inner, records) = (handler.clone(), Arc::clone(&seen));
+    let listener = ListenerDef::new("orders", async move |record: NativeRecord| {
+        records.lock().unwrap().push(record);
+        inner.call(0, 0)
+    });
+    let app = setup.start([listener.queue(&setup.name)]).await;
+    let hops = [Some(&b"one"[..]), None, Some(&b"\xff"[..])];
+    let mut record = NativeRecord::new("ignored".into(), None, 0, None, None);
+    for hop in hops {
+        record.push_header("hop", hop);
+    }
+    let mut message = Message::from_bytes(vec![0, 255]);
+    message.set_header("hop", vec![255_u8]).unwrap();
+    message.set_header("JMSXGroupID", corriere_core::message::group_of_key(b"\xfe\x00").to_string()).unwrap();
+    message.set_native_record(record);
+    message.keep_native_record();
+    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    session.send(&queue(&setup.name), &message, &SendOptions::default()).await.unwrap();
+
+    let letters = app.dead_letters();
+    wait_for_count(&letters, "orders", 1).await;
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [0, 1, 0]);
+    handler.repair();
+    assert_eq!(tally(letters.retry("orders", Selection::all()).await.unwrap()), [1, 0, 0]);
+    let seen = seen.lock().unwrap().clone();
+    assert_eq!(seen.len(), 5);
+    for record in seen {
+        let actual = record.headers().filter(|(name, _)| *name == "hop").map(|(_, value)| value);
+        assert_eq!(Vec::from_iter(actual), hops, "{record:?}");
+        assert_eq!(
+            (record.topic(), record.offset(), record.key()),
+            (&*setup.name, Some(0), Some(&b"\xfe\x00"[..]))
+        );
+        assert!(record.headers().all(|(name, _)| !name.starts_with("dlq")), "{record:?}");
+    }
+    or_timeout(app.stop()).await;
+}
+
+/// `count` exceeds what the broker or the summary's limit lets one scan see.
+pub(super) async fn actions_reach_beyond_what_a_summary_counts(setup: Setup, count: u64) {
+    let handler = Handler::failing(|_| None);
+    let app = setup.start([handler.listener("orders").queue(&setup.name)]).await;
+    let (origin, dead) = (queue(&setup.name), Destination::queue(&format!("DLQ.{}", setup.name)).unwrap());
+    let connection = app.containers()[0].settings().factory.create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    for number in 0..count {
+        let cause = corriere_core::provider::Cause::failure(if number < count - 10 { "old" } else { "new" });
+        let message = Message::from_text(number.to_string());
+        let letter =
+            corriere_core::dead_letter::build(&message, &origin, &cause, 1, connection.clock().now());
+        session.send(&dead, &letter, &SendOptions::default()).await.unwrap();
+    }
+    session.commit().await.unwrap();
+
+    let letters = app.dead_letters();
+    let summary = letters.summary("orders").await.unwrap();
+    assert!(!summary.is_complete && summary.count > 0, "{summary:?}");
+    assert!(summary.advice.unwrap().contains("collect_dead_letters"));
+    assert_eq!(tally(letters.discard("orders", Selection::cause("old")).await.unwrap()), [0, 0, count - 10]);
+    assert_eq!(tally(letters.retry("orders", Selection::cause("new")).await.unwrap()), [10, 0, 0]);
+    assert_eq!(handler.handled(), Vec::from_iter(count - 10..count));
+    or_timeout(app.stop()).await;
+}
