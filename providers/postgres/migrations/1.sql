@@ -515,6 +515,8 @@ DECLARE
     v_ids bigint[];
     v_groups bigint[];
     v_sizes integer[];
+    -- The rows are locked, so they stay where they are. That saves a look into the index for each.
+    v_rows tid[];
     v_keyed bigint[];
     v_is_grouped boolean;
     v_dropped bigint[];
@@ -533,11 +535,11 @@ BEGIN
         WHILE NOT has_more LOOP
             -- The more messages it has had to pass, the further it looks.
             v_span := p_limit - cardinality(ids) + 2 * v_passed;
-            SELECT array_agg(id), array_agg(group_key), array_agg(size), bool_or(group_key IS NOT NULL),
-                array_agg(id) FILTER (WHERE replace_key IS NOT NULL)
-            INTO v_ids, v_groups, v_sizes, v_is_grouped, v_keyed
+            SELECT array_agg(id), array_agg(group_key), array_agg(size), array_agg(ctid),
+                bool_or(group_key IS NOT NULL), array_agg(id) FILTER (WHERE replace_key IS NOT NULL)
+            INTO v_ids, v_groups, v_sizes, v_rows, v_is_grouped, v_keyed
             FROM (
-                SELECT id, group_key, replace_key, octet_length(body) AS size FROM corriere.queue_messages
+                SELECT id, ctid, group_key, replace_key, octet_length(body) AS size FROM corriere.queue_messages
                 WHERE queue = p_queue AND state = 'ready'
                     AND (priority, id) >= (v_head.level, v_next) AND priority <= v_head.level
                 ORDER BY priority, id LIMIT v_span FOR UPDATE SKIP LOCKED
@@ -563,16 +565,17 @@ BEGIN
             IF v_is_grouped THEN
                 v_claimable := corriere.queue_claimable(p_queue, p_consumer, v_ids, v_groups, p_busy_groups, p_group_limit);
             END IF;
-            SELECT coalesce(array_agg(id), '{}'), v_bytes_left - coalesce(sum(size), 0) INTO v_taken, v_bytes_left
+            SELECT coalesce(array_agg(id), '{}'), array_agg(place), v_bytes_left - coalesce(sum(size), 0)
+            INTO v_taken, v_rows, v_bytes_left
             FROM (
-                SELECT id, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before
-                FROM unnest(v_ids, v_sizes) AS candidate (id, size)
+                SELECT id, place, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before
+                FROM unnest(v_ids, v_rows, v_sizes) AS candidate (id, place, size)
                 WHERE NOT v_is_grouped OR id IN (SELECT unnest(v_claimable))
                 LIMIT p_limit - cardinality(ids)
             ) AS claimable
             WHERE bytes_before < v_bytes_left;
             WITH claimed AS (
-                UPDATE corriere.queue_messages SET state = 'claimed', consumer = p_consumer WHERE id = ANY (v_taken)
+                UPDATE corriere.queue_messages SET state = 'claimed', consumer = p_consumer WHERE ctid = ANY (v_rows)
                 RETURNING id, group_key, failures, flags, due_at, body
             )
             SELECT ids || array_agg(id), group_keys || array_agg(group_key), failure_counts || array_agg(failures),

@@ -29,6 +29,8 @@ use crate::record::{
 const MAX_CLAIM_MESSAGES: usize = 1_000;
 /// The limit for one group in a claim if there are several workers, because only one of them can work on it.
 const MAX_GROUP_MESSAGES: usize = 32;
+/// If an exchange deletes and claims this many messages each, two server processes share the work.
+const MIN_PARALLEL_MESSAGES: usize = 100;
 /// The time until a delay is looked at again that is over, but whose row another transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest time for which a claim waits until it can take half of a consumer's window.
@@ -184,7 +186,13 @@ impl PostgresReceiver {
 
     /// Stores what is pending, and returns the claimed rows.
     async fn exchange(&mut self, demand: Demand) -> Result<PgRow, Failure> {
-        let Pending { consumed, changes, mut freed_groups } = take(&mut self.pending);
+        let Pending { mut consumed, changes, mut freed_groups } = take(&mut self.pending);
+        let mut deleted_aside = Vec::new();
+        if consumed.len().min(demand.messages) >= MIN_PARALLEL_MESSAGES {
+            deleted_aside = take(&mut consumed);
+            // Until that deletion commits, another receiver may park more of these groups.
+            self.pending.freed_groups.clone_from(&freed_groups);
+        }
         // A busy group would only be parked again. It continues as soon as it is no longer busy.
         freed_groups.extend(replace(&mut self.busy_groups, demand.busy_groups));
         freed_groups.retain(|group| !self.busy_groups.contains(group));
@@ -214,7 +222,8 @@ impl PostgresReceiver {
             .bind(demand.per_group.max(1) as i32)
             .bind(self.floor_id.min(self.watch.take_lowest_id()))
             .bind(self.has_groups);
-        let row = database.fetch_one(statement).await?;
+        let (row, ()) =
+            tokio::try_join!(database.fetch_one(statement), Box::pin(self.delete(deleted_aside)))?;
 
         self.floor_id = row.try_get::<Option<i64>, _>("floor_id")?.unwrap_or(i64::MAX).min(final_id + 1);
         self.has_groups = row.try_get("has_groups")?;
@@ -224,6 +233,16 @@ impl PostgresReceiver {
             .map(|delay| Instant::now() + if delay > 0 { duration(delay) } else { OVERDUE_INTERVAL });
         report_discarded(DiscardReason::Superseded, &self.watch.destination, row.try_get("replaced")?);
         Ok(row)
+    }
+
+    async fn delete(&self, consumed: Vec<i64>) -> Result<(), Failure> {
+        if consumed.is_empty() {
+            return Ok(());
+        }
+        let database = &self.instance.database;
+        let statement =
+            database.statement("SELECT corriere.queue_settle($1, $2, '{}', '{}', '{}', '{}', '{}')");
+        database.fetch_one(statement.bind(self.consumer).bind(consumed)).await.map(drop)
     }
 
     /// Returns the group of each message.

@@ -20,6 +20,33 @@ async fn group_moves_to_another_process_only_when_it_is_settled() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn groups_keep_their_order_when_two_processes_settle_and_claim_hundreds_at_once() {
+    const MESSAGES: usize = 2_000;
+    let schema = Schema("hundreds");
+    let mut expected: Vec<_> = (0..MESSAGES).map(|number| format!("{:03} {number}", number % 400)).collect();
+    send(&schema.process(""), &expected).await;
+    let seen = Mutex::new(Vec::new());
+    let consume = async || {
+        let peer = schema.process("");
+        let session = peer.session(AcknowledgeMode::Client).await;
+        let consumer = session.create_consumer_with_prefetch(&jobs(), 200).await.unwrap();
+        while seen.lock().unwrap().len() < MESSAGES {
+            let texts = available(&consumer).await;
+            seen.lock().unwrap().extend(texts);
+            session.acknowledge().await.unwrap();
+        }
+    };
+    or_timeout(futures_util::future::join(Box::pin(consume()), Box::pin(consume()))).await;
+    let mut seen = seen.into_inner().unwrap();
+    for texts in [&mut seen, &mut expected] {
+        texts.sort_by_key(|text| text[..3].to_owned());
+    }
+    assert_eq!(seen, expected);
+    schema.wait_for("SELECT count(*) FROM queue_messages", "0").await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn priority_passes_other_messages_but_not_its_own_group() {
     let peer = Schema("priorities").process("");
     let session = peer.session(AcknowledgeMode::Auto).await;
