@@ -453,7 +453,7 @@ impl Provider for Broker {
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
-        self.0.query(|machine| machine.redelivery_policy(destination))
+        self.0.query(|machine| machine.default_redelivery(destination))
     }
 
     async fn connect(

@@ -30,7 +30,7 @@ impl Machine {
         queues
     }
 
-    pub(crate) fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
+    pub(crate) fn default_redelivery(&self, destination: &Destination) -> RedeliveryPolicy {
         Arc::unwrap_or_clone(Policy::resolve(self.destinations.config(), destination).redelivery)
     }
 

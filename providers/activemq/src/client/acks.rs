@@ -56,7 +56,7 @@ impl State {
             AckKind::Undeliverable { reason } => {
                 let ranges = self.subscription(id)?.skip(first, last);
                 let template = AckTemplate {
-                    cause: Some(self.undeliverable_cause(&reason)),
+                    cause: Some(self.undeliverable_cause(id, &reason)),
                     ..AckTemplate::new(AckType::Poison)
                 };
                 self.send_acks(id, &ranges, &template, wants_response)
