@@ -30,6 +30,8 @@ pub const CLIENT_ID: &str = "dlqClientId";
 const CONSUMER_GROUP: &str = "dlqConsumerGroup";
 /// Name of the property that holds the time of the failure, in milliseconds since the Unix epoch.
 pub const TIME: &str = "dlqTime";
+/// Name of the property that tells a letter from a copy of it, on the brokers whose neighbours copy headers.
+pub const QUEUE: &str = "dlqQueue";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 /// The id of the latest retry in which a letter has failed again, and its failures in that retry. A send does not keep
 /// `JMSXDeliveryCount`.
@@ -189,7 +191,7 @@ pub fn remove_failure(message: &mut Message) {
 }
 
 fn failure_properties() -> impl Iterator<Item = &'static str> {
-    let failure = [CAUSE, ORIGINAL_DESTINATION, TIME, DELIVERY_COUNT, RETRY, ATTEMPTS];
+    let failure = [CAUSE, ORIGINAL_DESTINATION, QUEUE, TIME, DELIVERY_COUNT, RETRY, ATTEMPTS];
     let consumer = [LISTENER, SUBSCRIPTION, CLIENT_ID, CONSUMER_GROUP];
     let position = [ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ORIGINAL_TIMESTAMP];
     failure.into_iter().chain(consumer).chain(position).chain(ORIGINAL_EXPIRATION)

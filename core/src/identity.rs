@@ -10,6 +10,8 @@ use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher24};
 
+use crate::dead_letter;
+use crate::destination::Destination;
 use crate::message::{Body, GROUP_ID, Message, Value};
 
 /// The name of the message property that holds an outbox row's key. If a row is published twice, the two
@@ -20,7 +22,17 @@ pub const MESSAGE_KEY: &str = "corriereMessageKey";
 #[must_use]
 pub fn of(message: &Message) -> Option<String> {
     let destination = message.headers().destination.as_ref().map(ToString::to_string).unwrap_or_default();
-    at(message, &destination)
+    let mut identity = at(message, &destination)?;
+    if message.original_destination().is_some() {
+        // One message has a dead letter for each listener that it fails in, and for each time that it does.
+        for name in
+            [dead_letter::LISTENER, dead_letter::SUBSCRIPTION, dead_letter::CLIENT_ID, dead_letter::TIME]
+        {
+            identity.push(' ');
+            identity.extend(message.properties().get(name).map(Value::to_string));
+        }
+    }
+    Some(identity)
 }
 
 /// Returns the identity of a message that first arrived at `destination`, and has returned through another.
@@ -49,9 +61,12 @@ pub fn keep(message: &mut Message) {
 /// it did. The provider must then give the message an id of its own. The application still sees the sender's
 /// `JMSMessageID`, which a reply needs.
 pub fn disown_if_copied(message: &mut Message, written_for: &str) -> bool {
-    let is_here = message.headers().destination.as_ref().is_some_and(|here| here.name() == written_for);
-    // A dead letter has the headers of its original, and is the same message when it is retried.
-    if is_here || message.original_destination().is_some_and(|source| source.name() == written_for) {
+    let here = message.headers().destination.as_ref().map(Destination::name);
+    // In its dead-letter queue, a message still has the ids of its source, and is the same message when it is retried.
+    let is_own_letter =
+        message.properties().get(dead_letter::QUEUE).is_some_and(|queue| queue.as_str() == here)
+            && message.original_destination().is_some_and(|source| source.name() == written_for);
+    if here == Some(written_for) || is_own_letter {
         return false;
     }
     message.properties_mut_unchecked().remove(MESSAGE_KEY);

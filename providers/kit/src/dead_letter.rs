@@ -21,6 +21,7 @@ pub(crate) fn build(
     };
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());
     letter.headers_mut().destination = Some(queue.clone());
+    letter.properties_mut_unchecked().set_unchecked(dead_letter::QUEUE, queue.name().into());
     if !dead_letter::is_returning(message, source, cause) {
         subscriber.sign(&mut letter);
     }

@@ -45,23 +45,23 @@ impl fmt::Display for Consumer {
 }
 
 impl Consumer {
-    /// Returns the subscription's consumer and its configuration. The consumer is created if necessary.
+    /// Returns the subscription's consumer and its state. The consumer is created if necessary.
     pub(crate) async fn declare(
         connection: &Arc<Connection>,
         subscription: &Subscription,
-    ) -> Result<(Self, Config), Failure> {
+    ) -> Result<(Self, Box<Info>), Failure> {
         let consumer = Self::locate(connection, subscription).await?;
-        let config = match consumer.info().await? {
+        let info = match consumer.info().await? {
             None => consumer.create(subscription).await?,
-            Some(info) if subscription.cursor.group.is_some() => info.config,
-            Some(info) => consumer.reopen(*info, subscription).await?,
+            Some(info) if subscription.cursor.group.is_some() => info,
+            Some(info) => consumer.reopen(info, subscription).await?,
         };
-        if let Some(requirement) = consumer.unmet_requirement(&config, subscription) {
+        if let Some(requirement) = consumer.unmet_requirement(&info.config, subscription) {
             let reason = format!("{consumer} must {requirement}");
             return Err(invalid_destination(&subscription.destination, &reason).into());
         }
         consumer.check_permissions().await?;
-        Ok((consumer, config))
+        Ok((consumer, info))
     }
 
     /// Chooses the name, and finds or creates the stream.
@@ -88,13 +88,13 @@ impl Consumer {
     }
 
     /// Applies the rules of subscriptions to an existing consumer that the provider has named.
-    async fn reopen(&self, info: Info, subscription: &Subscription) -> Result<Config, Failure> {
+    async fn reopen(&self, info: Box<Info>, subscription: &Subscription) -> Result<Box<Info>, Failure> {
         let (context, kind) = (&self.connection.context, &subscription.kind);
         if kind.durable_name().is_some() && self.is_in_use().await? {
             return Err(context.subscription_in_use(kind, "another connection").into());
         }
         if kind.name().is_none() || !self.has_other_topic(&info.config, subscription) {
-            return Ok(info.config);
+            return Ok(info);
         }
         if self.is_in_use().await? {
             return Err(context.subscription_in_use(kind, "a consumer with a different topic").into());
@@ -111,7 +111,8 @@ impl Consumer {
     /// Returns what has to change in a consumer that would lose or strand messages, or deliver the wrong ones.
     fn unmet_requirement(&self, config: &Config, subscription: &Subscription) -> Option<String> {
         let wanted = self.connection.endpoint.subjects.filters(&subscription.destination);
-        // Without a filter, only the stream's subjects would tell, and a consumer need not be allowed to read those.
+        // Without a filter, only the stream's subjects would tell, which a consumer need not be allowed to read. The receiver
+        // then checks each message.
         let is_wanted = |filter: &&str| *filter == ">" || wanted.iter().any(|it| names::covers(it, filter));
         let requirement = if config.deliver_subject.is_some() {
             "be a pull consumer"
@@ -122,11 +123,13 @@ impl Consumer {
         } else if config.max_deliver > 0 {
             "not set `max_deliver`, at which NATS abandons a message without a dead letter; run `nats consumer edit \
              --max-deliver=-1`, and set the listener's `redelivery.maximum_redeliveries` instead"
-        } else if subscription.cursor.group.is_some() {
+        } else if is_foreign(config, subscription) {
             let other = filters(config).into_iter().find(|filter| !is_wanted(filter))?;
             return Some(format!(
                 "not select `{other}`; change the listener's destination or its `consumer_group`"
             ));
+        } else if subscription.cursor.group.is_some() && self.has_other_topic(config, subscription) {
+            "select the listener's destination, but was created for another; edit its filter, or change `consumer_group`"
         } else {
             return None;
         };
@@ -196,7 +199,7 @@ impl Consumer {
         }
     }
 
-    async fn create(&self, subscription: &Subscription) -> Result<Config, Failure> {
+    async fn create(&self, subscription: &Subscription) -> Result<Box<Info>, Failure> {
         let (endpoint, destination) = (&self.connection.endpoint, &subscription.destination);
         let is_durable = !destination.is_topic() || subscription.kind.is_durable();
         let mut config = Config {
@@ -226,7 +229,7 @@ impl Consumer {
         let request = json!({ "stream_name": self.stream, "action": "create", "config": config });
         let failure = match self.connection.call::<Box<Info>>(&self.operation("CREATE"), Some(request)).await
         {
-            Ok(info) => return Ok(info.config),
+            Ok(info) => return Ok(info),
             Err(failure) => failure,
         };
         // Another process may have created the consumer in the meantime.
@@ -234,7 +237,7 @@ impl Consumer {
             && let Some(info) = self.info().await?
             && !self.has_other_topic(&info.config, subscription)
         {
-            return Ok(info.config);
+            return Ok(info);
         }
         let advice = if failure.has_code(QUEUE_IS_TAKEN) {
             "a work-queue stream has one consumer for each subject, so take that over with `consumer_group`"

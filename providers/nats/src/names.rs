@@ -8,6 +8,7 @@ use ring::digest::{SHA256, digest};
 
 /// The start of every inbox. A request names its own reply subject, and this keeps it away from all other subjects.
 const INBOX: &str = "_INBOX";
+pub(crate) const DEFAULT_TOPIC_PREFIX: &str = "topic.";
 const QUEUE_PREFIX: &str = "corriere-queue-";
 /// The length above which a name ends in a hash. NATS allows 255 bytes, which must hold a prefix and two names.
 const MAX_ESCAPED_BYTES: usize = 110;
@@ -29,7 +30,7 @@ pub(crate) struct Subjects {
 impl Default for Subjects {
     fn default() -> Self {
         Self {
-            topic_prefix: "topic.".to_owned(),
+            topic_prefix: DEFAULT_TOPIC_PREFIX.to_owned(),
             delay_prefix: "corriere.delayed.".to_owned(),
             inbox_prefix: INBOX.to_owned(),
         }

@@ -21,6 +21,8 @@ use crate::streams;
 const MAX_CHECKED: usize = 10_000;
 /// The time between checks that a stream still exists.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The time before another attempt to create a stream that was refused.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) struct Publisher {
     connection: Arc<Connection>,
@@ -29,11 +31,14 @@ pub(crate) struct Publisher {
     /// The streams that were recently prepared for delays. An entry expires, because a stream that has been recreated
     /// could drop delayed messages silently.
     delaying: Mutex<HashMap<Destination, (String, Instant)>>,
+    /// The destinations that recently could not get a stream, and why. Each attempt may disturb a core service.
+    refused: Mutex<HashMap<Destination, (ProviderError, Instant)>>,
 }
 
 impl Publisher {
     pub(crate) fn new(connection: Arc<Connection>) -> Arc<Self> {
-        Arc::new(Self { connection, checked: Mutex::default(), delaying: Mutex::default() })
+        let (checked, delaying, refused) = Default::default();
+        Arc::new(Self { connection, checked, delaying, refused })
     }
 
     pub(crate) async fn publish(self: Arc<Self>, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
@@ -79,7 +84,7 @@ impl Publisher {
         // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
         let subject = record.subject.as_str();
         match Box::pin(streams::find(&self.connection, subject)).await {
-            Ok(found) if found.is_empty() => Box::pin(self.declare(record)).await?,
+            Ok(found) if found.is_empty() => Box::pin(self.declare_unless_refused(record)).await?,
             Err(failure) if !failure.is_denied() => return Err(failure),
             _ => {}
         }
@@ -89,6 +94,18 @@ impl Publisher {
         }
         checked.insert(destination.clone(), Instant::now());
         Ok(())
+    }
+
+    async fn declare_unless_refused(&self, record: &Record) -> Result<(), Failure> {
+        self.refused.lock().retain(|_, (_, time)| time.elapsed() < REFUSAL_INTERVAL);
+        if let Some((error, _)) = self.refused.lock().get(&record.destination) {
+            return Err(error.clone().into());
+        }
+        let declared = self.declare(record).await;
+        if let Err(Failure::Other(error @ ProviderError::InvalidDestination { .. })) = &declared {
+            self.refused.lock().insert(record.destination.clone(), (error.clone(), Instant::now()));
+        }
+        declared
     }
 
     async fn declare(&self, record: &Record) -> Result<(), Failure> {

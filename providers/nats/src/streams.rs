@@ -95,14 +95,14 @@ enum Audience {
     Answering,
 }
 
-/// Fails if a core NATS service may be using the queue's subject. A stream would confirm each of its requests, and its
+/// Fails if a core NATS service may be using the destination's subject. A stream would confirm each of its requests, and its
 /// callers would take that for the reply.
 async fn check_unclaimed(connection: &Connection, destination: &Destination) -> Result<(), Failure> {
     // These parts of the subject space are the provider's own, so a subscriber there only watches.
-    if destination.is_topic() || destination.name().starts_with("DLQ.") {
+    let subject = connection.endpoint.subjects.of(destination);
+    if subject.starts_with(names::DEFAULT_TOPIC_PREFIX) || subject.starts_with("DLQ.") {
         return Ok(());
     }
-    let subject = destination.name();
     let segments =
         subject.split('.').map(|segment| if matches!(segment, "*" | ">") { PROBE } else { segment });
     match probe(connection, Vec::from_iter(segments).join(".")).await? {

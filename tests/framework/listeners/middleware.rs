@@ -265,6 +265,20 @@ async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_co
     assert!(DiscardReason::Duplicate.total() > skipped);
 }
 
+#[corriere::test]
+async fn idempotent_listener_handles_the_letter_of_each_listener_that_a_message_failed_in(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+    let app = app.start().await;
+    for listener in ["billing", "shipping"] {
+        let mut letter = json("order");
+        letter.set_property("corriereMessageKey", "row 1").unwrap();
+        letter.set_property("dlqOriginalDestination", "topic://orders").unwrap();
+        letter.set_property("dlqListener", listener).unwrap();
+        app.send_message("in", &letter).await;
+        assert_eq!(app.take_one::<String>("out").await, "order");
+    }
+}
+
 #[async_trait]
 impl KeyStore for Log {
     async fn contains(&self, _: &str, key: &str) -> Result<bool, ListenerError> {

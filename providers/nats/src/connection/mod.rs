@@ -197,7 +197,7 @@ impl Connection {
         match echo.wait().await {
             Ok(_) => {}
             Err(failure) if failure.is_denied() => {
-                self.endpoint.is_echo_denied.store(true, Ordering::Relaxed)
+                self.endpoint.is_echo_denied.store(true, Ordering::Relaxed);
             }
             Err(failure) => return Err(failure),
         }

@@ -20,9 +20,21 @@ pub(super) struct Monitor(Arc<Mutex<Findings>>);
 
 #[derive(Default)]
 struct Findings {
-    /// Whether the receiver wants messages, and its last pull was lost.
-    is_pull_lost: bool,
+    pulls: Pulls,
     loss: Option<Loss>,
+    /// The time at which the last of this process's retries that wait on the server is due.
+    retries_until: Option<Instant>,
+}
+
+/// How the receiver's requests for messages fare.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Pulls {
+    /// They are answered, or none is needed.
+    #[default]
+    Working,
+    Lost,
+    /// They wait for the end of a search for a malformed message.
+    Suspended,
 }
 
 /// Messages that were lost with a connection, which one of them may have broken.
@@ -45,19 +57,28 @@ impl Loss {
 }
 
 impl Monitor {
-    pub(super) fn set_pull_lost(&self, is_lost: bool) {
-        self.0.lock().is_pull_lost = is_lost;
+    pub(super) fn set_pulls(&self, pulls: Pulls) {
+        self.0.lock().pulls = pulls;
     }
 
-    /// Notes that the unacknowledged messages in `info` may include one that breaks the connection.
-    pub(super) fn suspect_messages(&self, info: &Info, reason: String) {
+    pub(super) fn note_retry(&self, due: Instant) {
         let mut findings = self.0.lock();
-        findings.loss = Some(Loss {
-            reason,
-            floor: info.ack_floor.stream_sequence,
-            is_repeated: findings.loss.as_ref().is_some_and(|loss| loss.lasts(info)),
-            until: Instant::now() + 2 * info.config.ack_wait + CHECK_INTERVAL,
-        });
+        findings.retries_until = findings.retries_until.max(Some(due));
+    }
+
+    /// Notes that the unacknowledged messages in `info` may include one that breaks the connection. Returns whether the
+    /// same was suspected of them before.
+    pub(super) fn suspect_messages(&self, info: &Info, reason: String) -> bool {
+        let mut findings = self.0.lock();
+        let is_repeated = findings.loss.as_ref().is_some_and(|loss| loss.lasts(info));
+        let until = Instant::now() + 2 * info.config.ack_wait + CHECK_INTERVAL;
+        findings.loss = Some(Loss { reason, floor: info.ack_floor.stream_sequence, is_repeated, until });
+        is_repeated
+    }
+
+    /// Returns whether a suspected message may be about to return.
+    pub(super) fn expects_suspect(&self) -> bool {
+        self.0.lock().loss.as_ref().is_some_and(|loss| Instant::now() < loss.until)
     }
 
     /// Ends the connection if the consumer cannot deliver, so that the application declares it again.
@@ -76,19 +97,24 @@ impl Monitor {
     fn report(&self, consumer: &Consumer, info: &Info, Subscription { lag, health, .. }: &Subscription) {
         lag.set(info.num_pending);
         let findings = self.0.lock();
-        if findings.is_pull_lost {
-            health.doubt(format!("{consumer} does not answer requests for messages"));
-        } else {
-            health.confirm();
+        match findings.pulls {
+            Pulls::Working => health.confirm(),
+            Pulls::Lost => health.doubt(format!("{consumer} does not answer requests for messages")),
+            Pulls::Suspended => {
+                health.wait(format!("searching {consumer} for a message with malformed headers"))
+            }
         }
-        let (blocked, stuck) = match &findings.loss {
-            Some(loss) if loss.lasts(info) && loss.is_repeated => (Some(loss.reason.clone()), None),
-            Some(loss) if loss.lasts(info) => (None, Some(loss.reason.clone())),
+        let limit = info.config.max_ack_pending;
+        let is_full = limit > 0 && info.num_ack_pending as i64 >= limit && info.num_pending > 0;
+        health.set_stuck(match &findings.loss {
+            Some(loss) if loss.is_repeated && loss.lasts(info) => Some(loss.reason.clone()),
             // That is the operator's wish, and no reason to take the service out of its load balancer.
-            _ if info.paused => (None, Some(format!("{consumer} is paused"))),
-            _ => (None, None),
-        };
-        health.set_blocked(blocked);
-        health.set_stuck(stuck);
+            _ if info.paused => Some(format!("{consumer} is paused")),
+            _ if is_full && findings.retries_until.is_some_and(|due| Instant::now() < due) => Some(format!(
+                "messages that wait for a retry hold back the others, because {consumer} has reached its \
+                 `max_ack_pending` of {limit}"
+            )),
+            _ => None,
+        });
     }
 }

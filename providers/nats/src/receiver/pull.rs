@@ -1,6 +1,6 @@
 //! Pulls messages from a JetStream consumer, and settles them.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +17,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Tag;
 use super::crashes::CrashCounts;
-use super::monitor::Monitor;
+use super::monitor::{Monitor, Pulls};
 use super::unreadable::{Search, Unreadable};
 use crate::connection::{Connection, RETRY_DELAY, request_number};
 use crate::consumers::{self, Consumer, INACTIVE_THRESHOLD};
 use crate::error::rejected;
 use crate::message::{self, Metadata, Original};
+use crate::names;
 
 /// The time for which a pull waits for messages on the server.
 const PREFETCH_EXPIRY: Duration = Duration::from_millis(500);
@@ -59,6 +60,10 @@ pub(crate) struct PullReceiver {
     pull: Pull,
     /// The stream positions of the unsettled messages.
     held: HashSet<u64>,
+    /// The due times and the positions of the messages that this receiver has left on the server for a retry.
+    retries: BTreeSet<(Instant, u64)>,
+    /// The subjects that the listener wants, if the consumer that it has named selects all.
+    wanted: Option<Vec<String>>,
     /// The latest acknowledgement, unless the server is known to have processed it.
     unconfirmed_ack: Option<Subject>,
     tasks: JoinSet<()>,
@@ -100,10 +105,12 @@ impl PullReceiver {
         subscription: &Subscription,
     ) -> Result<Self, ProviderError> {
         let declared = Box::pin(Consumer::declare(connection, subscription)).await;
-        let (consumer, config) =
+        let (consumer, info) =
             declared.map_err(|failure| connection.error(&subscription.destination, failure))?;
         let inbox = connection.client.new_inbox();
         let deliveries = connection.subscribe(format!("{inbox}.*")).await?;
+        let (search, config) = (Search::new(&info), info.config);
+        let is_unfiltered = subscription.cursor.group.is_some() && consumers::filters(&config) == [">"];
         let is_foreign = consumers::is_foreign(&config, subscription);
         let mut receiver = Self {
             pull_subject: consumer.pull_subject(),
@@ -111,7 +118,7 @@ impl PullReceiver {
             // A non-blocking subscription has no order to keep, and its retries would lose their delays.
             reclaims: !is_foreign && !subscription.is_non_blocking,
             monitor: Monitor::default(),
-            search: Search::default(),
+            search,
             consumer,
             config,
             subscription: subscription.clone(),
@@ -119,6 +126,8 @@ impl PullReceiver {
             deliveries,
             pull: Pull::new(0, BatchConfig::default(), 0),
             held: HashSet::new(),
+            retries: BTreeSet::new(),
+            wanted: is_unfiltered.then(|| connection.endpoint.subjects.filters(&subscription.destination)),
             unconfirmed_ack: None,
             tasks: JoinSet::new(),
         };
@@ -131,9 +140,15 @@ impl PullReceiver {
         Ok(receiver)
     }
 
+    /// Returns the positions of the unacknowledged messages that are known not to be lost.
+    fn accounted_for(&self) -> HashSet<u64> {
+        let waiting = self.retries.range((Instant::now(), 0)..).map(|(_, position)| position);
+        self.held.iter().chain(waiting).copied().collect()
+    }
+
     async fn reclaim(&self) {
         if self.reclaims
-            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.held)).await
+            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.accounted_for())).await
         {
             tracing::warn!(
                 consumer = self.consumer.name,
@@ -143,15 +158,32 @@ impl PullReceiver {
         }
     }
 
-    /// Dead-letters the messages that may have broken the connection, because they would break the next one too.
-    async fn remove_unreadable(&mut self, window: &mut Window<Tag>) {
-        // The monitor deals with a consumer that does not answer.
-        let Ok(Some(info)) = self.consumer.info().await else { return };
-        if info.num_ack_pending <= self.held.len() {
-            return;
+    /// Deals with what a broken pull has lost. Returns `false` if it must be called again before the next pull.
+    async fn recover(&mut self, window: &mut Window<Tag>) -> bool {
+        let may_reclaim = !self.is_interrupted() || self.remove_unreadable(window).await;
+        if self.search.is_paused() {
+            return false;
         }
-        let mut found = Vec::new();
-        if let Err(failure) = self.search.run(&self.consumer, &info, &self.held, &mut found).await {
+        if may_reclaim {
+            self.reclaim().await;
+        }
+        true
+    }
+
+    /// Dead-letters the messages that may have broken the connection, because they would break the next one too. Returns
+    /// `false` if such a message seems to remain.
+    async fn remove_unreadable(&mut self, window: &mut Window<Tag>) -> bool {
+        let known = self.accounted_for();
+        let info = match self.consumer.info().await {
+            Ok(Some(info)) if info.num_ack_pending > known.len() => info,
+            // The monitor deals with a consumer that does not answer.
+            _ => {
+                self.search.abandon();
+                return true;
+            }
+        };
+        let (mut found, mut is_stuck) = (Vec::new(), false);
+        if let Err(failure) = self.search.run(&self.consumer, &info, &known, &mut found).await {
             let reason = format!(
                 "the connection broke while {} was delivering the sequences {} to {}, which cannot be searched for a \
                  message with malformed headers: {failure}",
@@ -160,7 +192,7 @@ impl PullReceiver {
                 info.delivered.stream_sequence,
             );
             tracing::warn!("{reason}");
-            self.monitor.suspect_messages(&info, reason);
+            is_stuck = self.monitor.suspect_messages(&info, reason);
         }
         for Unreadable { subject, sequence, stored_at_nanos, headers, encoded_headers, payload } in found {
             let cause = format!(
@@ -175,7 +207,9 @@ impl PullReceiver {
             }
             self.held.insert(sequence);
             window.dead_letter(incoming, Cause::failure(cause));
+            self.monitor.set_pulls(Pulls::Working);
         }
+        !is_stuck
     }
 
     pub(super) async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
@@ -197,7 +231,11 @@ impl PullReceiver {
         if self.pull.remaining > 0 {
             return Ok(());
         }
-        self.monitor.set_pull_lost(self.pull.is_broken && window.has_demand());
+        self.monitor.set_pulls(match (window.has_demand() && self.pull.is_broken, self.search.is_paused()) {
+            (false, _) => Pulls::Working,
+            (true, false) => Pulls::Lost,
+            (true, true) => Pulls::Suspended,
+        });
         if window.has_demand() {
             let expiry = if window.prefetch() == 0 { RECEIVE_EXPIRY } else { PREFETCH_EXPIRY };
             let request = self.batch(window.room(), Some(expiry));
@@ -254,6 +292,12 @@ impl PullReceiver {
     }
 
     pub(super) async fn retry_later(&mut self, tag: &Tag, delay: Duration) -> Result<(), ProviderError> {
+        let now = Instant::now();
+        while self.retries.first().is_some_and(|(due, _)| *due < now) {
+            self.retries.pop_first();
+        }
+        self.retries.insert((now + delay, tag.sequence));
+        self.monitor.note_retry(now + delay);
         self.settle(tag, AckKind::Nak(Some(delay))).await
     }
 
@@ -340,14 +384,15 @@ impl PullReceiver {
 
     async fn start_pull(
         &mut self,
-        request: BatchConfig,
+        mut request: BatchConfig,
         window: &mut Window<Tag>,
     ) -> Result<(), ProviderError> {
-        if self.pull.is_broken {
-            if self.is_interrupted() {
-                Box::pin(self.remove_unreadable(window)).await;
-            }
-            self.reclaim().await;
+        if self.pull.is_broken && !Box::pin(self.recover(window)).await {
+            return Ok(());
+        }
+        if self.monitor.expects_suspect() {
+            // Otherwise it would take the messages behind it along each time.
+            request.batch = 1;
         }
         let number = self.pull.number + 1;
         let (reply_to, body) = (format!("{}.{number}", self.inbox), json!(request).to_string());
@@ -383,6 +428,8 @@ impl PullReceiver {
     async fn next(&mut self) -> Result<Option<Incoming<Tag>>, ProviderError> {
         let deadline = if self.pull.remaining > 0 {
             self.pull.deadline.min(self.pull.check_at)
+        } else if self.search.is_paused() {
+            Instant::now() + RETRY_DELAY
         } else {
             self.keep_alive_time().unwrap_or_else(|| Instant::now() + INACTIVE_THRESHOLD)
         };
@@ -416,6 +463,17 @@ impl PullReceiver {
         if self.is_interrupted() {
             self.pull.is_broken = true;
             return Ok(None);
+        }
+        self.search.note_arrival(metadata.sequence);
+        if let Some(wanted) = &self.wanted
+            && !wanted.iter().any(|filter| names::covers(filter, &reply.subject))
+        {
+            // It could be the listener's own dead letter, or meant for somebody else.
+            return Err(rejected(format!(
+                "{} has no filter, and has delivered `{}`, which is not part of {}; give it a filter, or widen the \
+                 listener's destination",
+                self.consumer, reply.subject, self.subscription.destination
+            )));
         }
         // After a pause or an election, NATS can redeliver a message that is still here. One settlement covers both.
         if !self.held.insert(metadata.sequence) {

@@ -20,8 +20,7 @@ use crate::consumers::{self, Consumer};
 use crate::error::{Failure, rejected};
 use crate::names;
 
-/// The time after which a search pauses, because the receiver settles nothing meanwhile. If it has not reached the
-/// culprit, that breaks the connection again, and the search continues.
+/// The time after which a search pauses, because the receiver settles nothing meanwhile.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 const VERSION: &str = "NATS/1.0";
 
@@ -37,10 +36,14 @@ pub(super) struct Unreadable {
     pub(super) payload: Vec<u8>,
 }
 
-#[derive(Default)]
+/// A search that covers what was delivered last, and all unacknowledged messages if the connection then breaks again.
 pub(super) struct Search {
+    /// The position up to which the first deliveries are known to have arrived, here or elsewhere.
+    arrived_position: u64,
     /// The position at which a paused search continues.
-    next_position: u64,
+    next_position: Option<u64>,
+    /// The ack floor during the previous search, unless that has found a culprit.
+    unexplained_floor: Option<u64>,
     /// The positions that have been found. A stream can keep a message after its acknowledgement.
     found: BTreeSet<u64>,
 }
@@ -62,6 +65,32 @@ struct Stored {
 }
 
 impl Search {
+    pub(super) fn new(info: &Info) -> Self {
+        let arrived_position = info.delivered.stream_sequence;
+        Self { arrived_position, next_position: None, unexplained_floor: None, found: BTreeSet::new() }
+    }
+
+    pub(super) fn note_arrival(&mut self, position: u64) {
+        self.arrived_position = self.arrived_position.max(position);
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.next_position.is_some()
+    }
+
+    pub(super) fn abandon(&mut self) {
+        self.next_position = None;
+    }
+
+    /// Returns the position to begin or to continue at.
+    fn start(&mut self, floor: u64) -> u64 {
+        if let Some(position) = self.next_position.take() {
+            return position;
+        }
+        let is_repeated = self.unexplained_floor.replace(floor) == Some(floor);
+        if is_repeated { floor + 1 } else { self.arrived_position.max(floor) + 1 }
+    }
+
     /// Adds the unreadable messages that may await an acknowledgement to `messages`, except those that are `held`.
     pub(super) async fn run(
         &mut self,
@@ -70,21 +99,22 @@ impl Search {
         held: &HashSet<u64>,
         messages: &mut Vec<Unreadable>,
     ) -> Result<(), Failure> {
-        let (first, last) = (info.ack_floor.stream_sequence + 1, info.delivered.stream_sequence);
+        let (floor, last) = (info.ack_floor.stream_sequence, info.delivered.stream_sequence);
         let (filters, deadline) = (consumers::filters(&info.config), Instant::now() + SEARCH_TIME);
-        self.found = self.found.split_off(&first);
-        self.next_position = self.next_position.max(first);
-        while self.next_position <= last {
+        self.found = self.found.split_off(&floor);
+        let mut next = self.start(floor);
+        while next <= last {
             if Instant::now() >= deadline {
+                self.next_position = Some(next);
                 return Ok(());
             }
-            if held.contains(&self.next_position) {
-                self.next_position += 1;
+            if held.contains(&next) {
+                next += 1;
                 continue;
             }
-            let Some(stored) = next_stored(consumer, &filters, self.next_position).await? else { break };
+            let Some(stored) = next_stored(consumer, &filters, next).await? else { break };
             let position = stored.seq;
-            self.next_position = position + 1;
+            next = position + 1;
             let is_selected = filters.iter().any(|filter| names::covers(filter, &stored.subject));
             if !is_selected || position > last || held.contains(&position) {
                 continue;
@@ -92,12 +122,13 @@ impl Search {
             let Some(message) = unreadable(stored)? else { continue };
             if self.found.insert(position) {
                 messages.push(message);
+                self.unexplained_floor = None;
             } else {
                 // It has its dead letter, so only the acknowledgement can have been lost.
                 consumer.connection.notify(consumer.ack_subject(position), AckKind::Ack.into()).await?;
             }
         }
-        self.next_position = 0;
+        self.note_arrival(last);
         Ok(())
     }
 }

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::pull;
+use corriere::observability::HealthStatus;
 use corriere::prelude::{ListenerDef, ListenerError};
 use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Message, Schedule, SendOptions};
@@ -14,7 +15,8 @@ use tokio::task::spawn_blocking;
 
 use crate::server::Nats;
 use crate::support::{
-    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, start, wait_until,
+    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, start,
+    wait_for_health, wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,5 +231,15 @@ async fn more_retries_than_a_process_can_hold_do_not_stop_the_healthy_messages()
         }
     }
     wait_until(async || HEALTHY.load(Ordering::SeqCst) == 100).await;
+
+    // An operator's limit does stop them, and health says so.
+    let name = "corriere-queue-hooks~=2A";
+    let stream = jetstream.get_stream(name).await.unwrap();
+    let mut config = stream.consumer_info(name).await.unwrap().config;
+    config.max_ack_pending = 1_000;
+    or_timeout(stream.create_consumer(config)).await.unwrap();
+    jetstream.publish("hooks.up", "true".into()).await.unwrap().await.unwrap();
+    let health = wait_for_health(&app, "hooks", HealthStatus::Degraded).await;
+    assert!(health.contains("`max_ack_pending` of 1000"), "{health}");
     or_timeout(app.stop()).await;
 }

@@ -150,6 +150,15 @@ async fn copied_ids_identify_a_message_only_on_the_subject_that_it_was_sent_to()
         let source = letter.original_destination().unwrap().to_string();
         assert_eq!(identity::at(&letter, &source).unwrap(), expected);
     }
+
+    // Neither do the ids of a dead letter count in the copies that are made of it.
+    let letter = jetstream.get_stream("corriere-queue-DLQ~shop~=2A").await.unwrap().get_raw_message(1).await;
+    let (mut headers, copies) = (letter.unwrap().headers, consume(&session, "parts").await.unwrap());
+    for id in ["a", "b"] {
+        headers.insert("Nats-Msg-Id", id);
+        jetstream.publish_with_headers("parts", headers.clone(), "part".into()).await.unwrap().await.unwrap();
+    }
+    assert_ne!(identity::of(next(&copies).await.message()), identity::of(next(&copies).await.message()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,8 +108,12 @@ async fn worker_and_sender_need_only_their_lists_and_each_missing_permission_is_
 
     // The worker may not look at the stream, so it can only say where the culprit is.
     publish_raw(&nats, b"team.jobs.bad", b"NATS/1.0\r\nCity: Li\xe8ge\r\n\r\n", b"3").await;
-    let health = wait_for_health(&app, "jobs", HealthStatus::Down).await;
-    assert!(health.contains("stream `TEAM`") && health.contains(" to 5"), "{health}");
+    for _ in 0..20 {
+        jetstream.publish("team.jobs.native", "4".into()).await.unwrap().await.unwrap();
+    }
+    wait_until(async || JOBS.lock().len() >= 22).await;
+    let health = wait_for_health(&app, "jobs", HealthStatus::Degraded).await;
+    assert!(health.contains("stream `TEAM`") && health.contains("sequences "), "{health}");
     assert!(health.contains("$JS.API.STREAM.MSG.GET.TEAM"), "{health}");
     or_timeout(app.stop()).await;
 }

@@ -102,6 +102,8 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
         assert_eq!(next_text(&consumer).await, expected);
     }
 
+    assert_fails(consume_as(&session, "jobs.*", group("earliest")).await, "was created for another");
+
     let named = |name: &str| pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
     for config in [
         pull::Config { headers_only: true, ..named("headers_only") },
@@ -113,6 +115,9 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
         let error = consume_as(&session, "jobs.>", group(&name)).await.unwrap_err().to_string();
         assert!(error.split_once(" must ").unwrap().1.contains(&name), "{error}");
     }
+    or_timeout(stream.create_consumer(named("all"))).await.unwrap();
+    let received = async { consume_as(&session, "jobs.pdf", group("all")).await?.receive().await };
+    assert_fails(or_timeout(received).await, "has no filter, and has delivered `jobs.mail`");
     or_timeout(stream.create_consumer(pull::Config { max_bytes: 10, ..named("small") })).await.unwrap();
     let received = async { consume_as(&session, "jobs.>", group("small")).await?.receive().await };
     assert_fails(or_timeout(received).await, "exceeds its `max_bytes` of 10");
