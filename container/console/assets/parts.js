@@ -20,13 +20,14 @@ export const action = (label, run, style) => !session.isReadOnly && button(label
 export const thisProcess = () => h("span.scope", { title: `Only ${session.instance}. Other instances have their own console.` }, "This process");
 export const allInstances = () => h("span.scope.shared", { title: "Every instance of the service sees the same." }, "All instances");
 
-/** Formats a count of the API, which can be unknown or a lower bound. */
-export const amount = (it) => (it ? `${number(it.count)}${it.is_complete ? "" : "+"}` : "–");
+/** Formats a count of the API, which can be unknown, a lower bound, or an upper bound. */
+export const amount = (it) => (it ? `${it.is_shared && it.count > 0 ? "up to " : ""}${number(it.count)}${it.is_complete ? "" : "+"}` : "–");
 
 /** Adds up counts. The result is unknown only if all of them are. */
 export function addAmounts(amounts) {
   const known = amounts.filter(Boolean);
-  return known.length > 0 ? { count: sum(known, (it) => it.count), is_complete: known.every((it) => it.is_complete) } : null;
+  if (known.length === 0) return null;
+  return { count: sum(known, (it) => it.count), is_complete: known.every((it) => it.is_complete), is_shared: known.some((it) => it.is_shared) };
 }
 
 /** Shows a time as its distance from now. */

@@ -16,6 +16,7 @@ const isClean = (task) => task.state === "done" && task.is_complete && task.fail
 
 function headline(task) {
   const [doing, noun] = task.action === "retry" ? ["Retrying", "Retry"] : ["Discarding", "Discarding"];
+  if (task.state === "running" && task.is_stopping) return "Stopping after the running handlers";
   if (task.state === "running") return `${doing} dead letters of ${task.listener}`;
   if (task.state !== "done") return `${noun} ${task.state}`;
   return `${task.action === "retry" ? "Retried" : "Discarded"} ${plural(finished(task) - task.skipped, "dead letter")}`;
@@ -25,7 +26,7 @@ function counts(task) {
   return [
     task.action === "retry" ? `${number(task.handled)} handled` : `${number(task.discarded)} discarded`,
     task.failed > 0 && `${number(task.failed)} failed again`,
-    task.skipped > 0 && `${number(task.skipped)} taken by someone else`,
+    task.skipped > 0 && `${number(task.skipped)} left as they were`,
     task.state === "running" && task.total != null && `${number(Math.max(task.total - finished(task), 0))} to go`,
     task.state === "done" && !task.is_complete && "some could not be reached",
   ].filter(Boolean).join(" · ");
@@ -37,7 +38,7 @@ function panel(task) {
   const stop = () => request("POST", path("tasks", task.id, "stop")).then(track);
   return h(
     `div.task.${tone}`,
-    h("header", h("strong", headline(task)), isRunning ? action("Stop", stop) : button("Dismiss", () => dismiss(task.id))),
+    h("header", h("strong", headline(task)), isRunning ? !task.is_stopping && action("Stop", stop) : button("Dismiss", () => dismiss(task.id))),
     task.cause != null && h("p.muted", errorText(task.cause)),
     isRunning && h("progress", { value: task.total && finished(task), max: task.total, "aria-label": "Progress" }),
     h("p", counts(task)),

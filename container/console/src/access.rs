@@ -16,6 +16,7 @@ use crate::error::{ApiError, ApiResult};
 
 /// Guesses are not throttled, so a token must be too long to guess.
 const MIN_TOKEN_CHARS: usize = 16;
+const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
 /// A user whom the application has authenticated. Its middleware lets a request into a [mounted](crate::router) console by
 /// adding this value to the request's extensions.
@@ -140,6 +141,10 @@ impl Policy {
         let peer = request.extensions().get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
         let caller = |identity| Caller { identity, peer, is_read_only: self.is_read_only };
         if let Some(operator) = request.extensions().get::<Operator>() {
+            // The application may admit operators by their network, which a rebound page shares.
+            if !self.hosts.is_empty() {
+                self.check_host(request)?;
+            }
             let mut caller = caller(Identity::Operator(Arc::clone(&operator.name)));
             caller.is_read_only |= operator.is_read_only;
             return Ok(caller);
@@ -153,15 +158,26 @@ impl Policy {
                  middleware, or set `management.console_token`",
             ));
         }
-        // A browser sends no credentials to an attacker's host name, so only anonymous requests can be rebound.
-        let host = header(request.headers(), "host").unwrap_or_default();
-        if !is_trusted_host(host, self.hosts.iter().map(String::as_str)) {
-            return Err(ApiError::forbidden(format!(
-                "host `{host}` is not allowed without a sign-in; use an IP address, or set `management.console_hosts` or \
-                 `management.console_token`"
-            )));
+        let is_forwarded = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
+        if is_forwarded && self.hosts.is_empty() {
+            return Err(ApiError::forbidden(
+                "the request has come through a proxy; set `management.console_token`, or, if the proxy \
+                 authenticates its users, add its name to `management.console_hosts`",
+            ));
         }
-        Ok(caller(Identity::Loopback))
+        self.check_host(request).map(|()| caller(Identity::Loopback))
+    }
+
+    /// Prevents DNS rebinding. A token needs no such check, because a browser does not send it to another host name.
+    fn check_host(&self, request: &Request) -> ApiResult<()> {
+        // HTTP/2 has the host in the URI.
+        let host = header(request.headers(), "host").or(request.uri().host()).unwrap_or_default();
+        if is_trusted_host(host, self.hosts.iter().map(String::as_str)) {
+            return Ok(());
+        }
+        Err(ApiError::forbidden(format!(
+            "host `{host}` is not allowed; use an IP address, or add the name to `management.console_hosts`"
+        )))
     }
 }
 
@@ -178,10 +194,16 @@ fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
     Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
 }
 
-/// Checks a request whose method can change something.
-pub(crate) fn authorize_action(caller: &Caller, request: &Request) -> ApiResult<()> {
-    if is_cross_origin(request.headers()) {
+/// Checks that an authenticated caller may make this request.
+pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
+    let is_action = !request.method().is_safe();
+    // Another site cannot read the answer to a GET, but it could cause the work. `none` is an address that the user has typed.
+    let is_typed = !is_action && header(request.headers(), "sec-fetch-site") == Some("none");
+    if is_cross_origin(request.headers()) && !is_typed {
         return Err(ApiError::forbidden("the console does not accept cross-origin requests"));
+    }
+    if !is_action {
+        return Ok(());
     }
     if caller.is_read_only {
         return Err(ApiError::forbidden("the console is read-only"));

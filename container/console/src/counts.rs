@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_container::dead_letters::{DeadLetters, Summary};
+use corriere_container::dead_letters::{Access, DeadLetters, Summary};
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry};
 use corriere_core::provider::{Capability, LagGauge};
 use corriere_core::{AcknowledgeMode, Error};
@@ -28,10 +28,10 @@ const CONCURRENCY: usize = 8;
 /// Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
 const MAX_BROWSED_MESSAGES: u64 = 200;
 const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
-/// A browsed count is reused for this many times as long as it took, within the bounds below.
-const BROWSE_PAUSE_FACTOR: u32 = 100;
-const MIN_BROWSE_PAUSE: Duration = Duration::from_secs(4);
-const MAX_BROWSE_PAUSE: Duration = Duration::from_secs(60);
+/// How long a browsed count is reused.
+const BROWSE_PAUSE: Duration = Duration::from_secs(5);
+/// The time until the next attempt, if the queue could not be browsed.
+const FAILED_BROWSE_PAUSE: Duration = Duration::from_secs(60);
 
 /// A number of messages.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -39,6 +39,14 @@ pub(crate) struct Amount {
     pub(crate) count: u64,
     /// `false` if there may be more.
     is_complete: bool,
+    /// `true` if the count includes the messages of other listeners.
+    pub(crate) is_shared: bool,
+}
+
+impl Amount {
+    fn exactly(count: u64) -> Self {
+        Self { count, is_complete: true, is_shared: false }
+    }
 }
 
 /// What is known of one listener. Nothing is before its first count.
@@ -52,10 +60,14 @@ pub(crate) struct Count {
 }
 
 impl Count {
-    pub(crate) fn dead_letters(&self) -> Option<Amount> {
-        let summary = self.summary.as_deref()?.as_ref().ok()?;
-        Some(Amount { count: summary.count, is_complete: summary.is_complete })
+    fn known_summary(&self) -> Option<&Summary> {
+        self.summary.as_deref()?.as_ref().ok()
     }
+}
+
+/// Returns whether two summaries count the same letters, because the broker cannot tell whose they are.
+fn count_the_same(first: &Summary, second: &Summary) -> bool {
+    first.access == Access::Ordered && second.access == Access::Ordered && first.queues == second.queues
 }
 
 /// The counts by listener id.
@@ -67,13 +79,25 @@ impl Counts {
         self.0.get(listener).cloned().unwrap_or_default()
     }
 
+    pub(crate) fn dead_letters_of(&self, listener: &str) -> Option<Amount> {
+        let summary = self.0.get(listener)?.known_summary()?;
+        let is_shared = self.summaries().filter(|other| count_the_same(summary, other)).count() > 1;
+        Some(Amount { count: summary.count, is_complete: summary.is_complete, is_shared })
+    }
+
     pub(crate) fn total_dead_letters(&self) -> Amount {
-        let mut total = Amount { count: 0, is_complete: true };
-        for amount in self.0.values().filter_map(Count::dead_letters) {
-            total.count += amount.count;
-            total.is_complete &= amount.is_complete;
+        let mut total = Amount::exactly(0);
+        for (index, summary) in self.summaries().enumerate() {
+            if !self.summaries().take(index).any(|earlier| count_the_same(summary, earlier)) {
+                total.count += summary.count;
+                total.is_complete &= summary.is_complete;
+            }
         }
         total
+    }
+
+    fn summaries(&self) -> impl Iterator<Item = &Summary> {
+        self.0.values().filter_map(Count::known_summary)
     }
 }
 
@@ -145,17 +169,11 @@ impl Counter {
         };
         count.summary = Some(Arc::new(summary));
         if let Some(known) = known_backlog(settings) {
-            count.backlog = Some(Amount { count: known, is_complete: true });
+            count.backlog = Some(Amount::exactly(known));
         } else if count.browsed_until.is_none_or(|until| until <= Instant::now()) {
-            let started_at = Instant::now();
             let browsed = timeout(BROKER_TIMEOUT, Box::pin(browse_backlog(settings))).await;
             count.backlog = browsed.ok().and_then(Result::ok).flatten();
-            let pause = match count.backlog {
-                Some(_) => {
-                    (started_at.elapsed() * BROWSE_PAUSE_FACTOR).clamp(MIN_BROWSE_PAUSE, MAX_BROWSE_PAUSE)
-                }
-                None => MAX_BROWSE_PAUSE,
-            };
+            let pause = if count.backlog.is_some() { BROWSE_PAUSE } else { FAILED_BROWSE_PAUSE };
             count.browsed_until = Some(Instant::now() + pause);
         }
         self.counts.lock().0.insert(id, count);
@@ -188,7 +206,7 @@ async fn browse_backlog(settings: &ContainerSettings) -> Result<Option<Amount>, 
     connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
     let (mut browser, started_at) = (session.create_browser(queue).await?, Instant::now());
-    let mut amount = Amount { count: 0, is_complete: true };
+    let mut amount = Amount::exactly(0);
     while amount.is_complete && browser.next().await?.is_some() {
         amount.count += 1;
         amount.is_complete = amount.count < MAX_BROWSED_MESSAGES && started_at.elapsed() < MAX_BROWSE_TIME;

@@ -14,7 +14,7 @@ use corriere_config::ManagementConfig;
 use corriere_container::application::Application;
 use corriere_web::{Asset, add_security_headers, asset_router, embed};
 
-use crate::access::{Caller, Policy, authorize_action};
+use crate::access::{Caller, Policy, authorize};
 use crate::api;
 use crate::error::{ApiError, ApiResult};
 use crate::extension::Installed;
@@ -152,9 +152,7 @@ async fn guard(State(gate): State<Arc<Gate>>, request: Request, next: Next) -> R
 }
 
 async fn answer(gate: &Gate, caller: &Caller, mut request: Request, next: Next) -> ApiResult<Response> {
-    if !request.method().is_safe() {
-        authorize_action(caller, &request)?;
-    }
+    authorize(caller, &request)?;
     let service = gate.service.get().ok_or_else(|| ApiError::unavailable("the application is starting"))?;
     request.extensions_mut().insert(Arc::clone(service));
     request.extensions_mut().insert(caller.clone());

@@ -42,7 +42,7 @@ pub(crate) struct Service {
     pub(crate) outboxes: Vec<(String, Weak<Outbox>)>,
     #[cfg(feature = "sql")]
     pub(crate) saga_stores: Vec<Weak<SagaStore>>,
-    runtime: Handle,
+    pub(crate) runtime: Handle,
     stopping: CancellationToken,
 }
 
@@ -86,7 +86,7 @@ impl Service {
         service
     }
 
-    /// Ends the measuring and the bulk actions.
+    /// Ends the measuring.
     pub(crate) fn stop(&self) {
         self.stopping.cancel();
     }
@@ -96,7 +96,7 @@ impl Service {
     }
 
     /// Runs `work` until it completes or the application begins to stop.
-    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 

@@ -1,6 +1,7 @@
 //! The actions on dead letters. A retry lasts as long as its handlers, so it must not depend on the request that began it.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use corriere_container::dead_letters::Progress;
@@ -50,6 +51,8 @@ pub(crate) struct TaskStatus {
     #[serde(flatten)]
     order: Order,
     pub(crate) state: &'static str,
+    /// Whether it has been asked to stop, which takes as long as the running handlers.
+    is_stopping: bool,
     pub(crate) handled: u64,
     pub(crate) failed: u64,
     pub(crate) discarded: u64,
@@ -72,8 +75,8 @@ impl Task {
             State::Failed(error) => ("failed", Some(error.reason.clone())),
         };
         let Progress { handled, failed, discarded, skipped, is_complete, .. } = *self.progress.lock();
-        let (id, order) = (self.id, self.order.clone());
-        TaskStatus { id, order, state, handled, failed, discarded, skipped, is_complete, error }
+        let (id, order, is_stopping) = (self.id, self.order.clone(), self.stop.is_cancelled());
+        TaskStatus { id, order, state, is_stopping, handled, failed, discarded, skipped, is_complete, error }
     }
 }
 
@@ -84,7 +87,7 @@ pub(crate) struct Tasks(Mutex<VecDeque<Arc<Task>>>);
 impl Tasks {
     pub(crate) fn add(&self, order: Order) -> Arc<Task> {
         let mut tasks = self.0.lock();
-        let id = tasks.back().map_or(1, |last| last.id + 1);
+        let id = tasks.back().map_or_else(first_id, |last| last.id + 1);
         let (progress, state, stop) = Default::default();
         let task = Arc::new(Task { id, order, progress, state, stop });
         if tasks.len() >= MAX_TASKS
@@ -104,4 +107,9 @@ impl Tasks {
     pub(crate) fn all(&self) -> Vec<TaskStatus> {
         self.0.lock().iter().map(|task| task.status()).collect()
     }
+}
+
+/// Returns a random number, so that a request that reaches another instance of the service does not find a task there.
+fn first_id() -> u64 {
+    RandomState::new().hash_one(std::process::id()) % 1_000_000_000
 }

@@ -144,7 +144,7 @@ impl DeadLetters {
 
     fn action(&self, listener: &str, verb: Verb, selection: Selection) -> Action {
         let order = Order { listener: listener.to_owned(), verb, selection, report: None };
-        Action { letters: self.clone(), order }
+        Action { letters: self.clone(), order, stop_signal: Box::pin(std::future::pending()) }
     }
 
     async fn page(
@@ -182,6 +182,7 @@ impl DeadLetters {
 pub struct Action {
     letters: DeadLetters,
     order: Order,
+    stop_signal: BoxFuture<'static, ()>,
 }
 
 impl Action {
@@ -189,6 +190,12 @@ impl Action {
     pub fn on_progress(mut self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         self.order.report = Some(Box::new(report));
         self
+    }
+
+    /// Ends the action early when `signal` completes. Unlike dropping its future, this waits for the running handlers, so
+    /// the output counts them.
+    pub fn stop_on(self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { stop_signal: Box::pin(signal), ..self }
     }
 }
 
@@ -203,9 +210,16 @@ impl IntoFuture for Action {
             let stop = service.stopping.child_token();
             let _stop_when_dropped = stop.clone().drop_guard();
             // In a task, so that a letter whose handler is running is still removed if the caller goes away.
-            let task = service.tasks.spawn(run::run(Arc::clone(&service), self.order, stop));
+            let mut task = service.tasks.spawn(run::run(Arc::clone(&service), self.order, stop.clone()));
             drop(service);
-            task.await.unwrap_or_else(|error| Err(Problem::Unavailable(error.to_string()).of(&listener)))
+            let ended = tokio::select! {
+                ended = &mut task => ended,
+                () = self.stop_signal => {
+                    stop.cancel();
+                    task.await
+                }
+            };
+            ended.unwrap_or_else(|error| Err(Problem::Unavailable(error.to_string()).of(&listener)))
         })
     }
 }

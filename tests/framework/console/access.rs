@@ -92,6 +92,8 @@ async fn other_sites_can_neither_read_nor_act_through_an_operators_browser() {
         assert_eq!(status(&client, PAUSE, &[header]), 403, "{header:?}");
     }
     assert_eq!(status(&client, "GET listeners/charge/pause", &[]), 405);
+    assert_eq!(status(&client, "GET listeners", &[("sec-fetch-site", "cross-site")]), 403);
+    assert_eq!(status(&client, "GET listeners", &[("sec-fetch-site", "none")]), 200);
     assert!(!is_paused(&app));
     assert_eq!(status(&client, PAUSE, &[("sec-fetch-site", "same-origin")]), 204);
     assert!(is_paused(&app));
@@ -102,6 +104,12 @@ async fn other_sites_can_neither_read_nor_act_through_an_operators_browser() {
         assert!(policy.contains("script-src 'self';") && policy.contains("frame-ancestors 'none'"), "{path}");
         assert_eq!(response.headers()["x-content-type-options"], "nosniff");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn proxy_on_the_same_machine_does_not_pass_for_a_local_user() {
+    let (_app, client) = start(payments()).await;
+    assert_eq!(status(&client, "GET listeners", &[("x-forwarded-for", "203.0.113.7")]), 403);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,7 +163,7 @@ async fn log_in(mut request: Request) -> Request {
 #[tokio::test(flavor = "multi_thread")]
 async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
     let log = LogCapture::global(Level::INFO);
-    let app = payments().start().await.unwrap();
+    let app = payments().set("management.console_hosts", vec!["shop.internal"]).start().await.unwrap();
     let mounted = console::router(&app).layer(middleware::map_request(log_in));
     let router =
         Router::new().nest_service("/{tenant}/ops", mounted.clone()).nest_service("/t/{name}", mounted);
@@ -168,6 +176,7 @@ async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
     // A proxy on the same machine would make every caller look local.
     assert_eq!(status(&client, "GET listeners", &[]), 403);
     assert_eq!(status(&client, "GET listeners", &[("x-user", "guest")]), 200);
+    assert_eq!(status(&client, "GET listeners", &[("x-user", "guest"), ("host", "evil.example")]), 403);
     assert_eq!(status(&client, PAUSE, &[("x-user", "guest")]), 403);
     assert_eq!(status(&client, PAUSE, &[("x-user", "ada.mounted"), ("sec-fetch-site", "cross-site")]), 403);
     assert!(!is_paused(&app));

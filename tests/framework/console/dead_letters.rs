@@ -119,14 +119,17 @@ async fn long_retry_outlasts_its_request_shows_progress_and_can_be_stopped() {
     is_repaired.store(true, Ordering::SeqCst);
     assert_eq!(client.call("POST dead-letters/slow/retry", r#"{"all": true}"#).0, 202);
     wait_until("two are handled", || client.get("overview")["tasks"][0]["handled"] == 2).await;
-    assert_eq!(client.get("tasks/1")["total"], 200);
-    client.ok("POST tasks/1/stop", "");
-    wait_until("the task stops", || client.get("tasks/1")["state"] == "stopped").await;
+    let task = format!("tasks/{}", client.get("overview")["tasks"][0]["id"]);
+    assert_eq!(client.get(&task)["total"], 200);
+    let status = || app.container("slow").unwrap().status();
+    wait_until("the third handler runs", || status().busy == 1).await;
+    assert_eq!(client.call(&format!("POST {task}/stop"), "").0, 202);
     permits.add_permits(200);
-    let count = || client.get("dead-letters/slow/causes")["count"].as_u64().unwrap();
-    let succeeded = || app.container("slow").unwrap().status().handled;
-    wait_until("each letter is handled or still there", || count() + succeeded() == 200).await;
-    assert!(count() > 0);
+    wait_until("the task stops", || client.get(&task)["state"] == "stopped").await;
+    let handled = client.get(&task)["handled"].as_u64().unwrap();
+    assert!((3..200).contains(&handled), "{handled}");
+    assert_eq!(client.get("dead-letters/slow/causes")["count"], 200 - handled);
+    wait_until("the listener has counted as many", || status().handled == handled).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,8 +14,8 @@ const url = (listener, operation) => path("dead-letters", listener, operation);
 const letters = (it) => `${amount(it)} dead ${it.count === 1 ? "letter" : "letters"}`;
 
 /** Returns the groups of a summary. A broker that cannot list the letters has one group without a cause. */
-export function causesOf({ listener, access, count, is_complete, groups = [] }) {
-  if (access === "ordered" && count > 0) return [{ listener, count, is_complete }];
+export function causesOf({ listener, access, count, is_complete, is_shared, groups = [] }) {
+  if (access === "ordered" && count > 0) return [{ listener, count, is_complete, is_shared }];
   return groups.map((group) => ({ ...group, listener, is_complete }));
 }
 
@@ -25,7 +25,7 @@ export function causeLink({ listener, cause }) {
 
 /** Asks before an action on all letters of a listener, or on those with one cause. `size` is their count, if it is known. */
 function confirmBulk(operation, listener, cause, size) {
-  const subject = h("strong", size ? letters(size) : "the dead letters");
+  const subject = h("strong", size?.count > 0 ? letters(size) : "the dead letters");
   const isRetry = operation === "retry";
   const text = isRetry
     ? ["The listener ", h("code", listener), " handles ", subject, " again, in this process. A letter that fails again stays."]
@@ -40,7 +40,10 @@ function confirmBulk(operation, listener, cause, size) {
     confirm: isRetry ? "Retry letters" : "Discard permanently",
     style: isRetry ? "primary" : "destructive",
     async submit({ limit }) {
-      track(await request("POST", url(listener, operation), { ...(cause == null ? { all: true } : { cause }), limit: Number(limit) || null }));
+      // A discard must not reach the letters that have arrived since they were counted.
+      const bounds = [Number(limit), !isRetry && size?.is_complete && size.count].filter(Boolean);
+      const filter = cause == null ? { all: true } : { cause };
+      track(await request("POST", url(listener, operation), { ...filter, limit: bounds.length > 0 ? Math.min(...bounds) : null }));
     },
   });
 }
@@ -53,7 +56,7 @@ function bulkButtons(listener, cause, size, suffix = "", style) {
 }
 
 function listenerCard(summary) {
-  const { listener, access, count, is_complete, advice, queues, is_collected } = summary;
+  const { listener, access, count, is_complete, is_shared, advice, queues, is_collected } = summary;
   const groups = causesOf(summary);
   const unlisted = count - sum(groups, (it) => it.count);
   const columns = [
@@ -70,6 +73,7 @@ function listenerCard(summary) {
     tools,
     access === "full" && table(columns, groups),
     access === "ordered" && notice("neutral", "Causes unknown", sentence(advice)),
+    is_shared && h("footer", "Other listeners share this queue, and the count includes their letters. An action leaves those alone."),
     unlisted > 0 && h("footer", `Rarer causes account for ${plural(unlisted, "more letter")}.`),
     access === "full" && advice && h("footer", h("span", sentence(advice), !is_complete && " An action also reaches the others.")),
   );
@@ -83,9 +87,9 @@ export function deadLetterListPage() {
     async refresh() {
       const all = await get("dead-letters");
       const found = all.filter((it) => it.count > 0).sort((a, b) => b.count - a.count);
-      const unknown = all.filter((it) => it.error || it.access === "none");
+      const unknown = all.filter((it) => it.error || (it.count === 0 && it.access !== "ordered" && it.advice));
       const isCounting = all.some((it) => it.count == null && !it.error);
-      const isEmpty = found.length === 0 && !isCounting && !all.some((it) => it.error);
+      const isEmpty = found.length === 0 && !isCounting && unknown.length === 0;
       const reasons = [column("Listener", (it) => listenerLink(it.listener)), { ...column("Reason", (it) => sentence(it.error ?? it.advice)), style: "fill" }];
       patch(
         cards,
@@ -164,8 +168,7 @@ export function deadLetterPage({ names: [listener, cause] }) {
   function render({ letters: rows, next }, cursors) {
     const back = cursors.length > 0 && (() => load(cursors.slice(0, -1)));
     const forward = next != null && (() => load([...cursors, next]));
-    const emptyText = forward ? "None in this part of the queue. Select Next to continue the search." : "No dead letters.";
-    return h("div", rows.length > 0 ? table(columns, rows) : empty(emptyText), (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward));
+    return h("div", rows.length > 0 ? table(columns, rows) : empty("No dead letters."), (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward));
   }
 
   return {

@@ -47,8 +47,8 @@ function tiles(listeners, overview) {
 
 function causeCard(summaries) {
   const causes = summaries.flatMap(causesOf).sort((a, b) => b.count - a.count);
-  const isUnknown = summaries.some((it) => it.count == null);
-  const content = causes.length > 0 ? table(CAUSE_COLUMNS, causes.slice(0, MAX_ROWS)) : empty(isUnknown ? "Not counted yet." : "No dead letters.");
+  const isUnknown = summaries.some((it) => it.count == null || (it.access !== "ordered" && it.advice));
+  const content = causes.length > 0 ? table(CAUSE_COLUMNS, causes.slice(0, MAX_ROWS)) : empty(isUnknown ? "None found, but not all have been counted." : "No dead letters.");
   const more = causes.length > MAX_ROWS && link(`All ${number(causes.length)} causes`, "dead-letters");
   return card(["Dead letters by cause", allInstances()], more, content);
 }

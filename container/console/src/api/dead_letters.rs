@@ -16,7 +16,7 @@ use corriere_json::{BodyData, DeadLetterFile, MessageData, TypedValue};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{WithCaller, WithService};
+use super::{ListenerPath, WithCaller, WithService};
 use crate::access::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
@@ -28,6 +28,11 @@ const PREVIEW_BYTES: usize = 200;
 const ACTION_WAIT: Duration = Duration::from_secs(1);
 
 type TaskResponse = ApiResult<(StatusCode, Json<TaskStatus>)>;
+
+#[derive(Deserialize)]
+pub(super) struct TaskPath {
+    task: u64,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -70,7 +75,11 @@ pub(super) struct EditRequest {
 pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     let counts = service.counts().await;
     let describe = |listener: &str| match counts.of(listener).summary.as_deref() {
-        Some(Ok(summary)) => describe_summary(listener, summary),
+        Some(Ok(summary)) => {
+            let mut described = describe_summary(listener, summary);
+            described["is_shared"] = json!(counts.dead_letters_of(listener).is_some_and(|it| it.is_shared));
+            described
+        }
         Some(Err(error)) => json!({ "listener": listener, "error": error }),
         None => json!({ "listener": listener }),
     };
@@ -80,7 +89,7 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
 /// Counts and groups the letters of one listener afresh.
 pub(super) async fn causes(
     Extension(service): WithService,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
 ) -> ApiResult<Json<Value>> {
     let summary = service.dead_letters.summary(&listener).await?;
     Ok(Json(describe_summary(&listener, &summary)))
@@ -88,7 +97,7 @@ pub(super) async fn causes(
 
 pub(super) async fn letters(
     Extension(service): WithService,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Query(PageQuery { cause, cursor, limit }): Query<PageQuery>,
 ) -> ApiResult<Json<Value>> {
     let limit = limit.unwrap_or(PAGE_LETTERS);
@@ -99,7 +108,7 @@ pub(super) async fn letters(
 
 pub(super) async fn letter(
     Extension(service): WithService,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Query(LetterId { id }): Query<LetterId>,
 ) -> ApiResult<Json<Value>> {
     let letter = service.dead_letters.get(&listener, &id).await?;
@@ -111,7 +120,7 @@ pub(super) async fn letter(
 /// Returns a letter as the file that the test kit's `replay` reads.
 pub(super) async fn file(
     Extension(service): WithService,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Query(LetterId { id }): Query<LetterId>,
 ) -> ApiResult<impl IntoResponse> {
     let DeadLetter { cause, message, .. } = service.dead_letters.get(&listener, &id).await?;
@@ -127,7 +136,7 @@ pub(super) async fn file(
 pub(super) async fn retry(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Json(filter): Json<Filter>,
 ) -> TaskResponse {
     let action = service.dead_letters.retry(&listener, filter.selection()?);
@@ -139,7 +148,7 @@ pub(super) async fn retry(
 pub(super) async fn discard(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Json(filter): Json<Filter>,
 ) -> TaskResponse {
     let action = service.dead_letters.discard(&listener, filter.selection()?);
@@ -151,7 +160,7 @@ pub(super) async fn discard(
 pub(super) async fn retry_edited(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(listener): Path<String>,
+    Path(ListenerPath { listener }): Path<ListenerPath>,
     Json(request): Json<EditRequest>,
 ) -> TaskResponse {
     let mut edit = Edit::default();
@@ -171,7 +180,7 @@ pub(super) async fn retry_edited(
 
 pub(super) async fn task(
     Extension(service): WithService,
-    Path(id): Path<u64>,
+    Path(TaskPath { task: id }): Path<TaskPath>,
 ) -> ApiResult<Json<TaskStatus>> {
     Ok(Json(service.tasks.get(id)?.status()))
 }
@@ -180,7 +189,7 @@ pub(super) async fn task(
 pub(super) async fn stop_task(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(id): Path<u64>,
+    Path(TaskPath { task: id }): Path<TaskPath>,
 ) -> TaskResponse {
     let task = service.tasks.get(id)?;
     caller.audit(format!("stop task {id}"));
@@ -193,20 +202,21 @@ async fn begin(service: &Arc<Service>, caller: Caller, order: Order, action: Act
         return Err(ApiError::unavailable("the application is stopping"));
     }
     let task = service.tasks.add(order);
-    service.spawn(run(Arc::clone(service), caller, Arc::clone(&task), action));
+    // The action ends by itself when the application stops, and its result must still be logged.
+    service.runtime.spawn(run(Arc::clone(service), caller, Arc::clone(&task), action));
     respond(&task).await
 }
 
 async fn run(service: Arc<Service>, caller: Caller, task: Arc<Task>, action: Action) {
     let reporter = Arc::clone(&task);
     let action = action.on_progress(move |progress| *reporter.progress.lock() = progress);
-    let state = match task.stop.run_until_cancelled(action.into_future()).await {
-        Some(Ok(progress)) => {
+    let state = match action.stop_on(task.stop.clone().cancelled_owned()).await {
+        Ok(progress) => {
             *task.progress.lock() = progress;
-            State::Done
+            let is_interrupted = task.stop.is_cancelled() || service.is_stopping();
+            if is_interrupted && !progress.is_complete { State::Stopped } else { State::Done }
         }
-        Some(Err(error)) => State::Failed(error.into()),
-        None => State::Stopped,
+        Err(error) => State::Failed(error.into()),
     };
     service.counter.invalidate();
     task.state.send_replace(state);

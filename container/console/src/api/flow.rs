@@ -22,7 +22,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         for input in member.settings.destination.members() {
             listeners_of.entry(Node::Destination(input)).or_default().push(id);
         }
-        if counts.of(id).dead_letters().is_some_and(|amount| amount.count > 0) {
+        if counts.dead_letters_of(id).is_some_and(|amount| amount.count > 0) {
             graph.add_dead_letters(&node);
             listeners_of.entry(Node::DeadLetters(Box::new(node.clone()))).or_default().push(id);
         }

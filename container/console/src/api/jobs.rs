@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::listeners::state_name;
-use super::{WithCaller, WithService};
+use super::{ListenerPath, WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
 use crate::service::Service;
@@ -64,7 +64,7 @@ fn last_result(service: &Service, container: &ListenerContainer) -> Option<Value
 pub(super) async fn run(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(id): Path<String>,
+    Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     let container = service.registry.get(&id)?;
     if container.settings().job.is_none() {

@@ -7,7 +7,7 @@ use corriere_container::listener_container::inspection::{PendingRetry, RecentFai
 use corriere_container::listener_container::{ContainerState, DeliveryOutcome, ListenerContainer};
 use serde_json::{Value, json};
 
-use super::{WithCaller, WithService};
+use super::{ListenerPath, WithCaller, WithService};
 use crate::counts::Counts;
 use crate::error::ApiResult;
 use crate::meters::millis;
@@ -21,7 +21,10 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     Json(service.registry.all().iter().map(|container| summary(&service, &counts, container)).collect())
 }
 
-pub(super) async fn show(Extension(service): WithService, Path(id): Path<String>) -> ApiResult<Json<Value>> {
+pub(super) async fn show(
+    Extension(service): WithService,
+    Path(ListenerPath { listener: id }): Path<ListenerPath>,
+) -> ApiResult<Json<Value>> {
     let counts = service.counts().await;
     let container = service.registry.get(&id)?;
     let (listener, settings) = (container.listener(), container.settings());
@@ -47,7 +50,7 @@ pub(super) async fn show(Extension(service): WithService, Path(id): Path<String>
 pub(super) async fn pause(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(id): Path<String>,
+    Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("pause listener `{id}`"));
     service.registry.pause(&id)?;
@@ -57,7 +60,7 @@ pub(super) async fn pause(
 pub(super) async fn resume(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(id): Path<String>,
+    Path(ListenerPath { listener: id }): Path<ListenerPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("resume listener `{id}`"));
     service.registry.resume(&id)?;
@@ -72,7 +75,6 @@ pub(super) fn summary(service: &Service, counts: &Counts, container: &ListenerCo
         let trend: Vec<_> = history.take(TREND_POINTS).map(|point| point.handled_per_s as f32).collect();
         (meters.current(container), trend)
     };
-    let count = counts.of(listener.id);
     json!({
         "id": listener.id,
         "saga": listener.saga,
@@ -90,8 +92,8 @@ pub(super) fn summary(service: &Service, counts: &Counts, container: &ListenerCo
         "p99_ms": current.p99_ms,
         "trend": trend.into_iter().rev().collect::<Vec<_>>(),
         "retrying": container.pending_retries().len(),
-        "backlog": count.backlog,
-        "dead_letters": count.dead_letters(),
+        "backlog": counts.of(listener.id).backlog,
+        "dead_letters": counts.dead_letters_of(listener.id),
         "last_error": container.recent_failures().first().map(describe_failure),
     })
 }

@@ -16,12 +16,19 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::{get, post};
+use serde::Deserialize;
 
 use crate::error::ApiError;
 
 /// The extractors of what the guard adds to each request.
 type WithService = axum::Extension<Arc<crate::service::Service>>;
 type WithCaller = axum::Extension<crate::access::Caller>;
+
+/// Parameters are extracted by name, because the prefix under which the console is mounted can have its own.
+#[derive(Deserialize)]
+struct ListenerPath {
+    listener: String,
+}
 
 pub(crate) fn routes() -> Router {
     let router = Router::new()
@@ -43,7 +50,7 @@ pub(crate) fn routes() -> Router {
         .route("/tasks/{task}", get(dead_letters::task))
         .route("/tasks/{task}/stop", post(dead_letters::stop_task))
         .route("/jobs", get(jobs::list))
-        .route("/jobs/{job}/run", post(jobs::run));
+        .route("/jobs/{listener}/run", post(jobs::run));
     #[cfg(feature = "sql")]
     let router = router
         .route("/sagas", get(sagas::counts))

@@ -7,12 +7,19 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use corriere_json::MessageData;
 use corriere_sql::{FailingRow, Outbox};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::meters::millis;
 use crate::service::Service;
+
+#[derive(Deserialize)]
+pub(super) struct RowPath {
+    data_source: String,
+    row: i64,
+}
 
 /// Returns the name of each data source and its number of failing rows, without asking the database.
 pub(super) fn summary(service: &Service) -> Vec<Value> {
@@ -41,7 +48,7 @@ pub(super) async fn list(Extension(service): WithService) -> ApiResult<Json<Vec<
 
 pub(super) async fn message(
     Extension(service): WithService,
-    Path((name, row)): Path<(String, i64)>,
+    Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<Json<MessageData>> {
     match outbox_of(&service, &name)?.failing_message(row).await.map_err(ApiError::unavailable)? {
         Some(message) => Ok(Json(MessageData::from(&message))),
@@ -54,7 +61,7 @@ pub(super) async fn message(
 pub(super) async fn retry(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path((name, row)): Path<(String, i64)>,
+    Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("retry row {row} of outbox `{name}`"));
     let is_found = outbox_of(&service, &name)?.retry_row(row).await.map_err(ApiError::unavailable)?;
@@ -64,7 +71,7 @@ pub(super) async fn retry(
 pub(super) async fn discard(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path((name, row)): Path<(String, i64)>,
+    Path(RowPath { data_source: name, row }): Path<RowPath>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("discard row {row} of outbox `{name}`"));
     let is_found = outbox_of(&service, &name)?.discard_row(row).await.map_err(ApiError::unavailable)?;

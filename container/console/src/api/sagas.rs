@@ -18,6 +18,11 @@ use super::{WithCaller, WithService};
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 
+#[derive(Deserialize)]
+pub(super) struct SagaPath {
+    saga: String,
+}
+
 /// Selects an instance. A key can be any text, including `..`, so it cannot be a part of the path.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -64,7 +69,7 @@ pub(super) async fn counts(Extension(service): WithService) -> ApiResult<Json<Ve
 /// Lists the 500 oldest instances that match the query.
 pub(super) async fn list(
     Extension(service): WithService,
-    Path(saga): Path<String>,
+    Path(SagaPath { saga }): Path<SagaPath>,
     Query(query): Query<InstanceQuery>,
 ) -> ApiResult<Json<Vec<Value>>> {
     let (store, status) = (store_of(&service, &saga)?, query.status.unwrap_or(Status::Running));
@@ -78,7 +83,7 @@ pub(super) async fn list(
 /// Returns the data, the timeouts and the history of an instance.
 pub(super) async fn show(
     Extension(service): WithService,
-    Path(saga): Path<String>,
+    Path(SagaPath { saga }): Path<SagaPath>,
     Query(InstanceKey { key }): Query<InstanceKey>,
 ) -> ApiResult<Json<Value>> {
     let Some(instance) = store_of(&service, &saga)?.find(&saga, &key).await.map_err(unavailable)? else {
@@ -103,7 +108,7 @@ pub(super) async fn show(
 pub(super) async fn retry(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(saga): Path<String>,
+    Path(SagaPath { saga }): Path<SagaPath>,
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("retry instance `{key}` of saga `{saga}`"));
@@ -117,7 +122,7 @@ pub(super) async fn retry(
 pub(super) async fn abort(
     Extension(service): WithService,
     Extension(caller): WithCaller,
-    Path(saga): Path<String>,
+    Path(SagaPath { saga }): Path<SagaPath>,
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.audit(format!("abort instance `{key}` of saga `{saga}`"));
