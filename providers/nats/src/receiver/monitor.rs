@@ -101,7 +101,7 @@ impl Monitor {
             Pulls::Working => health.confirm(),
             Pulls::Lost => health.doubt(format!("{consumer} does not answer requests for messages")),
             Pulls::Suspended => {
-                health.wait(format!("searching {consumer} for a message with malformed headers"))
+                health.wait(format!("searching {consumer} for a message with malformed headers"));
             }
         }
         let limit = info.config.max_ack_pending;
