@@ -3,7 +3,9 @@
 use std::str::FromStr;
 
 use crate::destination::{Destination, DestinationError, DestinationKind};
-use crate::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value};
+use crate::message::{
+    DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, USER_ID, Value,
+};
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
@@ -203,6 +205,10 @@ pub fn restore(letter: &Message, origin: &Destination) -> Message {
     let mut message = letter.clone();
     remove_failure(&mut message);
     message.properties_mut_unchecked().remove(GROUP_FIRST);
+    if text(letter, RETRY).is_some() {
+        // The service has sent this letter itself, so a broker may have put its name in the place of the sender's.
+        message.properties_mut_unchecked().remove(USER_ID);
+    }
     message.headers_mut().expiration = None;
     message.headers_mut().destination = Some(origin.clone());
     if let Some(copy) = letter.native_record() {

@@ -74,7 +74,7 @@ impl LetterTable for DeadLetterTable {
             let copy = *copies.entry(key.clone()).and_modify(|copy| *copy += 1).or_default();
             sqlx::query(insert.clone())
                 .bind(listener(owner))
-                .bind(hex(&Sha256::digest(format!("{key} {copy}"))))
+                .bind(digest(&format!("{key} {copy}")))
                 .bind(cause_hash)
                 .bind(failed_at)
                 .bind(cause)
@@ -220,6 +220,8 @@ fn hash(cause: &str) -> i64 {
     i64::from_be_bytes(bytes)
 }
 
-fn hex(bytes: &[u8]) -> String {
-    format!("{bytes:02x?}").replace([',', ' ', '[', ']'], "")
+fn digest(text: &str) -> String {
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&Sha256::digest(text)[..16]);
+    format!("{:032x}", u128::from_be_bytes(bytes))
 }

@@ -12,8 +12,11 @@ use super::error::{Problem, Result, in_time};
 use super::model::{Access, Filter};
 use super::owner::Owner;
 use super::service::{NO_QUEUE, Service};
-use super::source::{Reader, Source};
+use super::source::{Held, Reader, Source};
 use super::table::LetterTable;
+
+const HIDDEN: &str =
+    "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round is at least this multiple of the time for counting, which a shared queue can make long.
@@ -98,6 +101,9 @@ impl Collector {
         service.forget_summary(owner.id);
         let moved = moved?;
         self.passed_at = Some(Instant::now());
+        if moved == 0 && leftovers.has_unseen && source.access() == Access::Full {
+            return Err(Problem::Refused(HIDDEN.to_owned()));
+        }
         if leftovers.has_returned_foreign {
             self.begin_lull(&*source, owner, moved).await
         } else {
@@ -134,16 +140,32 @@ fn first_lull() -> Duration {
 
 /// Stores each letter before it removes it from the broker. Returns their number.
 async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owner) -> Result<u64> {
-    let (key, mut moved) = (owner.key(), 0);
+    let (key, mut moved, mut refusal) = (owner.key(), 0, None);
     loop {
         let page = in_time(reader.take(PAGE_LETTERS)).await?;
         if page.is_empty() {
-            return Ok(moved);
+            return refusal.map_or(Ok(moved), Err);
         }
-        let letters: Vec<_> = page.iter().map(|held| held.letter()).collect();
-        in_time(async { Ok(table.add(&key, letters).await?) }).await?;
-        let removals: Vec<_> = page.iter().map(|held| held.remove()).collect();
-        in_time(try_join_all(removals)).await?;
-        moved += page.len() as u64;
+        if move_page(&page, table, &key).await.is_ok() {
+            moved += page.len() as u64;
+            continue;
+        }
+        // One letter that the database refuses, such as a large one, must not keep the others in the broker.
+        for held in &page {
+            if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
+                // This fails if the reason is an outage.
+                in_time(async { Ok(table.last_id(&key).await?) }).await?;
+                refusal = Some(problem);
+            } else {
+                moved += 1;
+            }
+        }
     }
+}
+
+async fn move_page(page: &[Box<dyn Held>], table: &dyn LetterTable, key: &str) -> Result<()> {
+    let letters: Vec<_> = page.iter().map(|held| held.letter()).collect();
+    in_time(async { Ok(table.add(key, letters).await?) }).await?;
+    let removals: Vec<_> = page.iter().map(|held| held.remove()).collect();
+    in_time(try_join_all(removals)).await.map(drop)
 }

@@ -173,7 +173,7 @@ impl DeadLetters {
 }
 
 /// A retry or a discard, which starts when it is awaited. Dropping its future ends it once the running handlers have
-/// returned. A listener has one action at a time.
+/// returned. A listener has one action at a time in each process, and with a table or on PostgreSQL in all.
 ///
 /// The output is the final [`Progress`]. It is [`DeadLetterError::UnknownLetter`] if the selection is one id that does not
 /// exist, and [`DeadLetterError::Refused`] if the selection needs [`Access::Full`] or another action is running. After any
@@ -246,6 +246,9 @@ impl RunningService {
     /// Starts the collector if a data source asks for it. Otherwise nothing happens until a handle is used.
     pub(crate) fn start(listeners: ListenerRegistry, beans: &Beans) -> Self {
         let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
+        if beans.all::<dyn LetterTable>().nth(1).is_some() {
+            tracing::warn!("several data sources set `collect_dead_letters`, and only one of them is used");
+        }
         let service = Arc::new(Service::new(listeners, table.clone()));
         if let Some(table) = table {
             let shared = Arc::clone(&service);

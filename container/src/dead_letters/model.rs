@@ -81,7 +81,7 @@ pub struct Census {
 pub struct Page {
     /// The letters. Large ones make a page shorter than its limit.
     pub letters: Vec<DeadLetter>,
-    /// The cursor of the next page, or `None` on the last.
+    /// The cursor of the next page, or `None` on the last. Start again after a retry or a discard, which moves the others up.
     pub next: Option<String>,
 }
 
@@ -131,12 +131,14 @@ impl Selection {
 
     /// Selects letters by their [`DeadLetter::id`].
     pub fn ids(ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        Self { filter: Filter::Ids(ids.into_iter().map(Into::into).collect()), ..Self::all() }
+        let ids: HashSet<String> = ids.into_iter().map(Into::into).collect();
+        // The limit ends the search as soon as all have been found.
+        Self { limit: ids.len() as u64, filter: Filter::Ids(ids) }
     }
 
     /// Keeps only the oldest `limit` of the selected letters. Default: no limit.
     pub fn limit(self, limit: u64) -> Self {
-        Self { limit, ..self }
+        Self { limit: limit.min(self.limit), ..self }
     }
 }
 

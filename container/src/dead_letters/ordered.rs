@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::provider::{Cursor, StartPosition};
-use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Message, dead_letter};
+use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Message, Timestamp, dead_letter};
 
 use super::error::{Problem, Result};
 use super::model::{Access, Census, Filter};
@@ -56,6 +56,7 @@ impl Ordered {
             cursor,
             consumer: None,
             unread: 0,
+            started_at: None,
             passed: 0,
             passed_bytes: 0,
             has_foreign: false,
@@ -85,6 +86,7 @@ impl Source for Ordered {
         let Filter::All = filter else { return Err(Problem::Refused(ADVICE.to_owned())) };
         let mut reader = self.reader(action)?;
         reader.unread = self.count(&reader.queue, self.group()).await?;
+        reader.started_at = reader.has_own_group().then(|| self.owner.clock.now());
         Ok(Box::new(reader))
     }
 
@@ -110,6 +112,8 @@ struct OrderedReader {
     consumer: Option<Consumer>,
     /// How many of the letters that the queue had at the start are still to come.
     unread: u64,
+    /// Set if the queue has partitions, whose new letters can come before the old ones of another.
+    started_at: Option<Timestamp>,
     /// The number of letters that are held back.
     passed: usize,
     passed_bytes: usize,
@@ -154,9 +158,9 @@ impl Reader for OrderedReader {
             && self.passed_bytes < MAX_PASSED_BYTES
         {
             let Some(delivery) = consumer.receive_unacked_timeout(Duration::ZERO).await? else { break };
-            // The end of one partition can come before the older letters of another.
-            let has_failed_again = dead_letter::is_from(&delivery, &self.action);
-            if !has_failed_again {
+            let is_new = dead_letter::is_from(&delivery, &self.action)
+                || self.started_at.is_some_and(|start| dead_letter::failed_at(&delivery) > Some(start));
+            if !is_new {
                 self.unread -= 1;
                 if self.owns(&delivery) {
                     bytes += delivery.size();

@@ -58,8 +58,9 @@ impl Owner {
 
     /// Returns a name that also differs between services whose listeners have the same id.
     pub(super) fn key(&self) -> String {
-        let parts = self.subscriber.properties().map(|(_, value)| value);
-        Vec::from_iter([self.id].into_iter().chain(parts)).join(" ")
+        let (parts, destination) =
+            (self.subscriber.properties().map(|(_, value)| value), self.destination.to_string());
+        Vec::from_iter([self.id, &*destination].into_iter().chain(parts)).join(" ")
     }
 
     /// Returns whether this listener's consumer has given up on `letter`.

@@ -19,6 +19,7 @@ use super::model::{Edit, Filter, Progress, Selection};
 use super::owner::Owner;
 use super::service::Service;
 use super::source::{Held, Reader, Source};
+use crate::listener::AckMode;
 use crate::listener_container::{ContainerState, Retry};
 
 /// The most time that one letter waits for its redeliveries. A policy without a limit would never let the retry end.
@@ -29,6 +30,8 @@ const MIN_COUNTED_DELAY: Duration = Duration::from_millis(100);
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(20);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a `manual` listener may settle no letter. It may be waiting for more messages than a retry gives it.
+const MAX_MANUAL_STALL: Duration = Duration::from_secs(300);
 const FIRST_PAGE_LETTERS: usize = 25;
 const MAX_PAGE_LETTERS: usize = 250;
 /// Pages shrink if one takes longer, because RabbitMQ takes back what stays unacknowledged for half an hour.
@@ -98,7 +101,7 @@ async fn execute(
     let container = container.map_err(|_| not_running())?;
     let settings = container.settings();
     let permits = Semaphore::new(settings.concurrency.upper().saturating_add(MAX_UNREMOVED_LETTERS));
-    let patience = settings.shutdown_timeout;
+    let (patience, is_manual) = (settings.shutdown_timeout, settings.acknowledge == AckMode::Manual);
     let retry = match &order.verb {
         Verb::Retry(_) if container.status().state != ContainerState::Running => return Err(not_running()),
         Verb::Retry(_) => Some(in_time(async { Ok(Retry::begin(container).await?) }).await?),
@@ -110,7 +113,18 @@ async fn execute(
     let source = in_time(service.source(owner)).await?;
     let opening = stop.run_until_cancelled(open(&*source, &order.selection.filter, &id)).await;
     let Some(mut reader) = opening.transpose()? else { return Ok(()) };
-    let run = Run { id, owner, order, retry, permits, patience, progress, stop, problem: Mutex::default() };
+    let run = Run {
+        id,
+        owner,
+        order,
+        retry,
+        permits,
+        patience,
+        is_manual,
+        progress,
+        stop,
+        problem: Mutex::default(),
+    };
     let taken = run.take_all(&mut *reader).await;
     let leftovers = in_time(async { Ok(reader.close().await) }).await?;
     let taken = taken?;
@@ -173,6 +187,7 @@ struct Run<'a> {
     permits: Semaphore,
     /// How long to wait for the running handlers after a stop.
     patience: Duration,
+    is_manual: bool,
     progress: &'a Mutex<Progress>,
     stop: &'a CancellationToken,
     /// The first error, which has cancelled `stop`.
@@ -217,12 +232,19 @@ impl Run<'_> {
             lanes.push(self.finish_lane(lane));
         }
         let mut finished = pin!(join_all(lanes));
-        let mut stopped_at = None;
-        // A `manual` listener may never settle its message.
+        let (mut stopped_at, mut latest) = (None, (*self.progress.lock(), Instant::now()));
         while stopped_at.is_none_or(|time: Instant| time.elapsed() < self.patience) {
             tokio::select! {
                 _ = &mut finished => return,
                 () = sleep(SUPERVISION_INTERVAL) => self.supervise(),
+            }
+            let progress = *self.progress.lock();
+            if progress != latest.0 {
+                latest = (progress, Instant::now());
+            } else if self.is_manual && latest.1.elapsed() > MAX_MANUAL_STALL {
+                self.fail(Problem::Refused(format!(
+                    "the listener has settled no letter for {MAX_MANUAL_STALL:?}"
+                )));
             }
             if self.stop.is_cancelled() {
                 stopped_at.get_or_insert_with(Instant::now);

@@ -22,7 +22,7 @@ use crate::listener_container::{ListenerContainer, ListenerRegistry};
 
 pub(super) const NO_QUEUE: &str = "the letters are discarded, or spread over the queues of a wildcard; set `dead_letter_queue` on the listener";
 const PARTIAL: &str = "only the oldest letters have been counted; for all of them, set `collect_dead_letters = true` in \
-    `[data_sources.NAME]`";
+    `[data_sources.NAME]`, and if the queue is shared, `dead_letter_queue` on the listener";
 
 const MIN_SUMMARY_AGE: Duration = Duration::from_secs(2);
 const MAX_SUMMARY_AGE: Duration = Duration::from_secs(60);
@@ -143,7 +143,8 @@ impl Service {
             Access::Full if is_complete => None,
             Access::Full => Some(PARTIAL.to_owned()),
         };
-        let queues = owner.queues.clone();
+        let (queues, is_complete) =
+            (owner.queues.clone(), is_complete && (advice.is_none() || !is_collected));
         let summary = Summary { access, queues, is_collected, count, is_complete, groups, advice };
         let age = (started_at.elapsed() * SUMMARY_AGE_FACTOR).clamp(MIN_SUMMARY_AGE, MAX_SUMMARY_AGE);
         self.summaries.lock().insert(owner.id, (summary.clone(), Instant::now() + age));

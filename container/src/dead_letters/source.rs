@@ -22,7 +22,7 @@ pub(super) trait Source: Send + Sync {
     /// Returns up to `limit` letters with their ids, from `cursor` on, and the cursor of the next page. The first is 0.
     async fn list(&self, filter: &Filter, cursor: u64, limit: usize) -> Result<Listing>;
 
-    /// Begins to take the letters that exist now, except those that [name](corriere_core::dead_letter::RETRY) `action`.
+    /// Begins to take the letters that exist now, except those that fail again in `action`.
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>>;
 
     /// Keeps the broker from forgetting which letters have been removed.
