@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event, Profile,
-    Provider, ProviderConnection, ProviderError, Receipt,
+    Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
@@ -112,6 +112,20 @@ impl Provider for RuledProvider {
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
         self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
+    }
+
+    fn consumer_group(
+        &self,
+        destination: &Destination,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        cursor: &Cursor,
+    ) -> Option<String> {
+        self.rules.provider.consumer_group(destination, kind, client_id, cursor)
+    }
+
+    fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
+        self.broker.backlog(destination, subscription)
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
