@@ -3,9 +3,7 @@
 use std::str::FromStr;
 
 use crate::destination::{Destination, DestinationError, DestinationKind};
-use crate::message::{
-    DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, USER_ID, Value,
-};
+use crate::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value};
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
 use crate::time::Timestamp;
@@ -207,7 +205,7 @@ pub fn restore(letter: &Message, origin: &Destination) -> Message {
     message.properties_mut_unchecked().remove(GROUP_FIRST);
     if text(letter, RETRY).is_some() {
         // The service has sent this letter itself, so a broker may have put its name in the place of the sender's.
-        message.properties_mut_unchecked().remove(USER_ID);
+        message.properties_mut_unchecked().remove("JMSXUserID");
     }
     message.headers_mut().expiration = None;
     message.headers_mut().destination = Some(origin.clone());
