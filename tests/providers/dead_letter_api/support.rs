@@ -98,7 +98,7 @@ impl Setup {
         for number in numbers {
             let mut send = template.to(to);
             if self.has_groups {
-                send = send.group(&group_of(number));
+                send = send.group(group_of(number));
             }
             or_timeout(send.convert_and_send(&number)).await.unwrap();
         }
