@@ -1,6 +1,6 @@
 //! A connection's producers, and its requests for metadata and administration.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +37,9 @@ const MAX_FAILED_PROBES: u32 = 3;
 /// The topic that a probe asks for if it knows no other, because a request without one lists all topics. It does not have
 /// to exist, and the user needs no permission for it.
 const PROBE_TOPIC: &str = "corriere.probe";
-/// How long the refusal to create a topic is repeated without asking again.
-const REFUSAL_LIFETIME: Duration = Duration::from_secs(5);
+/// How long the result of declaring a topic stands, even if sends to it fail. Each declaration holds up the connection's
+/// other sends, and a thousand dead letters can be waiting for one topic.
+const DECLARATION_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;
 /// The number of partitions or replicas that selects the broker's default.
 const BROKER_DEFAULT: i32 = -1;
@@ -78,9 +79,9 @@ pub(crate) struct Cluster {
     observer: Arc<Producer>,
     /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
-    /// The topics that have been declared or looked up.
-    known_topics: Mutex<HashSet<String>>,
-    /// The topics that could not be created lately. Each attempt holds up the connection's other sends.
+    /// The topics that have been declared or looked up, and when.
+    known_topics: Mutex<HashMap<String, Instant>>,
+    /// The dead-letter topics that could not be declared lately.
     refused_topics: Mutex<HashMap<String, (Instant, ProviderError)>>,
 }
 
@@ -238,12 +239,15 @@ impl Cluster {
     }
 
     pub(crate) fn is_known(&self, topic: &str) -> bool {
-        self.known_topics.lock().contains(topic)
+        self.known_topics.lock().contains_key(topic)
     }
 
-    /// Makes the next send declare `topic` again.
+    /// Makes the next send declare `topic` again, unless that has just been done.
     pub(crate) fn forget(&self, topic: &str) {
-        self.known_topics.lock().remove(topic);
+        let mut topics = self.known_topics.lock();
+        if topics.get(topic).is_some_and(|since| since.elapsed() >= DECLARATION_LIFETIME) {
+            topics.remove(topic);
+        }
     }
 
     fn remember(&self, topic: &str) {
@@ -251,7 +255,7 @@ impl Cluster {
         if topics.len() >= MAX_KNOWN_TOPICS {
             topics.clear();
         }
-        topics.insert(topic.to_owned());
+        topics.insert(topic.to_owned(), Instant::now());
     }
 
     /// Asks whether a temporary topic exists. librdkafka would retry a record for a deleted topic for a long time.
@@ -283,7 +287,8 @@ impl Cluster {
         let partitions = match retry(|| self.look_up(topic)).await.map_err(failed)? {
             Some(partitions) => partitions,
             None if self.settings.creates_topics => {
-                self.create(topic, destination.is_temporary(), purpose).await?;
+                let created = retry(|| self.create_topic(topic, destination.is_temporary(), purpose)).await;
+                created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
                 retry(|| self.expect_topic(topic)).await.map_err(failed)?
             }
             None => {
@@ -294,6 +299,20 @@ impl Cluster {
         _ = timeout(LEADERS_TIMEOUT, self.wait_for_leaders(topic, partitions)).await;
         self.remember(topic);
         Ok(partitions)
+    }
+
+    /// Declares the topic of a dead letter, or repeats the error of a recent attempt.
+    pub(crate) async fn declare_for_letter(
+        self: &Arc<Self>,
+        queue: &Destination,
+    ) -> Result<(), ProviderError> {
+        self.refused_topics.lock().retain(|_, (since, _)| since.elapsed() < DECLARATION_LIFETIME);
+        if let Some((_, error)) = self.refused_topics.lock().get(queue.name()) {
+            return Err(error.clone());
+        }
+        let Err(error) = self.declare(queue, Purpose::DeadLetters).await else { return Ok(()) };
+        self.refused_topics.lock().insert(queue.name().to_owned(), (Instant::now(), error.clone()));
+        Err(error)
     }
 
     /// A new topic appears in the metadata before its leaders accept records. A second batch could then overtake the first.
@@ -336,24 +355,6 @@ impl Cluster {
             Ok(_) => None,
             Err(error) => error::permanent(&error, Operation::Write { topic: queue.name() }),
         }
-    }
-
-    async fn create(
-        self: &Arc<Self>,
-        topic: &str,
-        is_temporary: bool,
-        purpose: Purpose,
-    ) -> Result<(), ProviderError> {
-        self.refused_topics.lock().retain(|_, (since, _)| since.elapsed() < REFUSAL_LIFETIME);
-        if let Some((_, error)) = self.refused_topics.lock().get(topic) {
-            return Err(error.clone());
-        }
-        let Err(error) = retry(|| self.create_topic(topic, is_temporary, purpose)).await else {
-            return Ok(());
-        };
-        let error = error::convert(&error, Operation::Create { topic });
-        self.refused_topics.lock().insert(topic.to_owned(), (Instant::now(), error.clone()));
-        Err(error)
     }
 
     async fn expect_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<i32> {
@@ -418,7 +419,7 @@ impl Cluster {
     /// Returns the host and the port of each node.
     async fn nodes(&self) -> KafkaResult<Vec<(String, u16)>> {
         // A cluster logs each request for a topic that the user may not see.
-        let (requester, known) = (self.requester(), self.known_topics.lock().iter().next().cloned());
+        let (requester, known) = (self.requester(), self.known_topics.lock().keys().next().cloned());
         blocking::run(move || {
             let topic = known.as_deref().unwrap_or(PROBE_TOPIC);
             let metadata = requester.client().fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;

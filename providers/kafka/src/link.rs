@@ -90,9 +90,10 @@ impl Link for KafkaLink {
                 self.cluster.producer(if is_large_letter { Lane::Compressed } else { Lane::Ordinary }).await;
             let producer = producer.map_err(|error| error::rejected(error.to_string()))?;
             if !destination.is_temporary() {
-                if !self.cluster.is_known(topic) {
-                    let purpose = if record.is_dead_letter { Purpose::DeadLetters } else { Purpose::Send };
-                    self.cluster.declare(destination, purpose).await?;
+                match (self.cluster.is_known(topic), record.is_dead_letter) {
+                    (true, _) => {}
+                    (false, true) => self.cluster.declare_for_letter(destination).await?,
+                    (false, false) => _ = self.cluster.declare(destination, Purpose::Send).await?,
                 }
                 records.push((record, producer));
             } else if self.cluster.has_temporary(topic).await? {

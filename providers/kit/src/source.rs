@@ -477,6 +477,7 @@ impl<L: Link> Task<L> {
             tracing::warn!(%error, "cannot dead-letter a message; retrying");
         }
         self.stuck_letters.insert(arrival, error);
+        self.window.backlog.mark_stuck(arrival);
         // The reason may have changed.
         self.reported_letters = None;
         self.report_stuck_letters();

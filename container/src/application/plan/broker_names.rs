@@ -1,9 +1,11 @@
 //! Resolves the names that a listener has at its broker: its consumer group and its dead-letter queue.
 
+use std::collections::HashMap;
+
 use corriere_core::provider::StartPosition;
 use corriere_core::{Destination, Timestamp, dead_letter};
 
-use super::Planner;
+use super::{PlannedListener, Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig, Setting};
 use crate::listener::ListenerDef;
 use crate::listener_container::ContainerSettings;
@@ -22,26 +24,52 @@ impl Planner<'_> {
         if let Some(name) = &options.dead_letter_queue {
             settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
         }
-        // A container can serve several kinds of listener, and a subscriber without a name has no group.
+        // A container can serve several kinds of listener, and a subscriber without a name has no group. It would return
+        // to an inherited start with each new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
-        let has_own_group = table.explicit.get("consumer_group").is_some();
-        let group = options.consumer_group.as_ref().filter(|_| has_own_group || !is_private);
+        let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
+        let group = options.consumer_group.as_ref().filter(|_| applies("consumer_group"));
+        let start = options.start_position.as_ref().filter(|_| applies("start_position"));
         if let Some(group) = group {
             settings.cursor.group = Some(expand(&group.value, listener, &settings.destination).into());
         }
-        if let Some(start) = &options.start_position {
+        if let Some(start) = start {
             settings.cursor.start = parse_start(&start.value);
             if settings.cursor.start.is_none() {
                 self.reject(start, EXPECTED_START);
             }
         }
         let ContainerSettings { factory, destination, subscription, cursor, .. } = &*settings;
-        if let Some(Setting { location, .. }) = group.or(options.start_position.as_ref())
+        if let Some(Setting { location, .. }) = group.or(start)
             && !cursor.is_default()
             && let Err(reason) = factory.check_cursor(destination, subscription, cursor)
         {
             let reason = format!("listener `{}`: {reason}", listener.id);
             self.problems.push(ConfigError::Invalid { location: location.clone(), reason });
+        }
+    }
+
+    /// Checks that the listeners with the same group and destination are meant to share their messages.
+    pub(super) fn check_consumer_groups(&mut self, listeners: &[PlannedListener]) {
+        let mut first_of_group = HashMap::new();
+        for PlannedListener { listener, settings, .. } in listeners {
+            let Some(group) = &settings.cursor.group else { continue };
+            let key = (settings.factory.url(), settings.destination.name(), group);
+            let (first, other) = *first_of_group.entry(key).or_insert((listener.id, settings));
+            let expected = if settings.subscription != other.subscription {
+                "a `consumer_group` for each subscription, because the members of a group divide its messages"
+            } else if settings.cursor.start != other.cursor.start {
+                "the same `start_position` for both listeners, or another `consumer_group`"
+            } else {
+                continue;
+            };
+            self.problems.push(ConfigError::Value {
+                location: in_definition(listener, "consumer_group"),
+                found: format!(
+                    "in conflict with listener `{first}`, which also has the consumer group `{group}`"
+                ),
+                expected: expected.to_owned(),
+            });
         }
     }
 

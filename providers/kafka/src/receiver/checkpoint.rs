@@ -43,6 +43,11 @@ impl Checkpoint {
         }
     }
 
+    /// Returns `true` if this provider has written the metadata of a commit.
+    pub(super) fn is_own(metadata: &str) -> bool {
+        metadata.starts_with(METADATA_PREFIX)
+    }
+
     /// Returns the settled ranges above `offset`, in ascending order.
     pub(super) fn settled_ranges(&self) -> impl Iterator<Item = Range<i64>> {
         let mut end = self.offset;

@@ -19,7 +19,9 @@ pub(super) struct Followers {
     keys: HashMap<u64, BTreeMap<i64, Incoming<Tag>>>,
     len: usize,
     bytes: usize,
-    has_failed_key: bool,
+    /// The partition's watermark when one of the keys was last seen to have failed. Until it moves, a retry that is running
+    /// has not ended the failure.
+    failed_at: Option<i64>,
 }
 
 impl Followers {
@@ -40,12 +42,12 @@ impl Followers {
     }
 
     /// Pushes the records that a consumer can take now. Returns `false` if there are none.
-    pub(super) fn release(&mut self, window: &mut Window<Tag>) -> bool {
+    pub(super) fn release(&mut self, watermark: i64, window: &mut Window<Tag>) -> bool {
         let before = self.len;
         if before == 0 {
             return false;
         }
-        self.has_failed_key = false;
+        self.failed_at.take_if(|failed_at| *failed_at != watermark);
         self.keys.retain(|&key, records| {
             while window.has_demand_for(key)
                 && let Some((_, incoming)) = records.pop_first()
@@ -54,20 +56,22 @@ impl Followers {
                 self.bytes -= incoming.message.size();
                 window.push(incoming);
             }
-            self.has_failed_key |= !records.is_empty() && window.has_failed(key);
+            if !records.is_empty() && window.has_failed(key) {
+                self.failed_at = Some(watermark);
+            }
             !records.is_empty()
         });
         self.len < before
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let limit = if self.has_failed_key { MAX_RECORDS_BEHIND_FAILURE } else { MAX_RECORDS };
+        let limit = if self.failed_at.is_some() { MAX_RECORDS_BEHIND_FAILURE } else { MAX_RECORDS };
         self.len >= limit || self.bytes >= MAX_BYTES
     }
 
     /// Returns `true` if the partition has paused because of a failing key.
     pub(super) fn is_stuck(&self) -> bool {
-        self.has_failed_key && self.is_full()
+        self.failed_at.is_some() && self.is_full()
     }
 
     pub(super) fn offsets(&self) -> impl Iterator<Item = i64> {

@@ -1,5 +1,6 @@
 //! Membership in a consumer group: rebalances, start positions and commits.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -37,13 +38,13 @@ impl Member {
     /// its first assignment. Returns the position instead if the group is already consuming another topic, because only
     /// its members can commit then.
     pub(super) async fn fix_start(&self, partitions: &[i32], start: StartPosition) -> KafkaResult<Commit> {
-        if self.has_commits(partitions).await? {
-            return Ok(Commit::new());
-        }
-        let commit = self.0.find_start(partitions, start).await?;
+        let unstarted = self.unstarted(partitions).await?;
+        let mut commit = self.0.find_start(&unstarted, start).await?;
         // If another process has subscribed in the meantime, these later offsets would skip its messages.
-        if self.has_commits(partitions).await? {
-            return Ok(Commit::new());
+        let unstarted = self.unstarted(&unstarted).await?;
+        commit.retain(|(id, _)| unstarted.contains(id));
+        if commit.is_empty() {
+            return Ok(commit);
         }
         match self.commit(commit.clone()).await {
             Err(KafkaError::ConsumerCommit(Code::UnknownMemberId | Code::IllegalGeneration)) => Ok(commit),
@@ -61,18 +62,42 @@ impl Member {
         }
     }
 
-    async fn has_commits(&self, partitions: &[i32]) -> KafkaResult<bool> {
-        Ok(self.committed(partitions).await?.iter().any(Option::is_some))
+    /// Commits the `starts` that are still missing, once the member has joined. The next process would otherwise take their
+    /// partitions for added ones.
+    pub(super) async fn commit_missing(&self, starts: &HashMap<i32, Checkpoint>) -> KafkaResult<()> {
+        let ids = Vec::from_iter(starts.keys().copied());
+        let missing =
+            ids.iter().zip(self.committed(&ids).await?).filter(|(_, committed)| committed.is_none());
+        let commit: Commit = missing.map(|(id, _)| (*id, starts[id].clone())).collect();
+        if commit.is_empty() { Ok(()) } else { self.commit(commit).await }
+    }
+
+    /// Returns the partitions that begin at the start position. Another client commits only those that have had records,
+    /// but this provider commits all, so one that it has missed was added later.
+    async fn unstarted(&self, partitions: &[i32]) -> KafkaResult<Vec<i32>> {
+        let are_own = self.read_commits(partitions, |_, metadata| Checkpoint::is_own(metadata)).await?;
+        if are_own.contains(&Some(true)) {
+            return Ok(Vec::new());
+        }
+        Ok(partitions.iter().zip(are_own).filter(|(_, is_own)| is_own.is_none()).map(|(id, _)| *id).collect())
     }
 
     /// Returns the group's last commit for each partition.
     pub(super) async fn committed(&self, partitions: &[i32]) -> KafkaResult<Vec<Option<Checkpoint>>> {
+        self.read_commits(partitions, Checkpoint::parse).await
+    }
+
+    async fn read_commits<T>(
+        &self,
+        partitions: &[i32],
+        convert: fn(i64, &str) -> T,
+    ) -> KafkaResult<Vec<Option<T>>> {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
         let (consumer, request) = (Arc::clone(&self.0.consumer), self.0.list(partitions, Offset::Invalid));
         let response = blocking::run(move || consumer.committed_offsets(request, REQUEST_TIMEOUT)).await?;
-        self.0.read(&response, partitions, Checkpoint::parse)
+        self.0.read(&response, partitions, convert)
     }
 
     pub(super) async fn commit(&self, commit: Commit) -> KafkaResult<()> {

@@ -55,7 +55,7 @@ const RECORDS_PER_ROUND: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Membership {
-    /// The member has been waiting for its first assignment since this time.
+    /// The member has been waiting for an assignment since this time.
     Joining(Instant),
     /// The receiver knows which partitions it owns.
     Joined,
@@ -308,7 +308,13 @@ impl KafkaReceiver {
 
     async fn assign(&mut self, ids: &[i32]) -> KafkaResult<()> {
         let checkpoints = match self.member.as_deref() {
-            Some(member) => retry(|| member.committed(ids)).await?,
+            Some(member) => {
+                if let Err(error) = member.commit_missing(&self.uncommitted_starts).await {
+                    // The group is rebalancing again, so another assignment follows.
+                    tracing::debug!(%error, "cannot commit the start of the group yet");
+                }
+                retry(|| member.committed(ids)).await?
+            }
             None => vec![None; ids.len()],
         };
         // The ends only limit the suspects of a crash.
@@ -366,6 +372,8 @@ impl KafkaReceiver {
         self.hand_over().await?;
         if self.is_evicted() {
             self.membership = Membership::Evicted;
+        } else if self.partitions.is_empty() {
+            self.membership = Membership::Joining(Instant::now());
         }
         self.complete_rebalance().map_err(|error| self.failed(&error))
     }

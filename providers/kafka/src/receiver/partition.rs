@@ -74,7 +74,7 @@ impl Partition {
 
     /// Pushes the followers whose key has become free. Returns `false` if there are none.
     pub(super) fn release_followers(&mut self, window: &mut Window<Tag>) -> bool {
-        !self.is_revoked && self.followers.release(window)
+        !self.is_revoked && self.followers.release(self.ledger.watermark(), window)
     }
 
     /// Pushes, skips or sets aside the next record. Returns `false` if there is none, or if it has to wait.

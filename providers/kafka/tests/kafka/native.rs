@@ -232,3 +232,18 @@ async fn listeners_of_one_topic_have_their_own_groups_and_starts() {
     assert_eq!(*SEEN.lock(), [("earliest", 1), ("earliest", 2), ("latest", 2)]);
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test]
+async fn subscriptions_that_would_divide_their_messages_fail_startup() {
+    let listeners = ["audit", "mail"].map(|name| {
+        ListenerDef::new(name, async |_: u32| {})
+            .topic("orders")
+            .set("subscription", name)
+            .set("shared", "true")
+    });
+    let builder = Application::builder()
+        .set("connection_factories.main.url", "kafka://127.0.0.1:1")
+        .set("listener_containers.default.consumer_group", "shop");
+    let error = builder.listeners(listeners).start().await.unwrap_err().to_string();
+    assert!(error.contains("a `consumer_group` for each subscription"), "{error}");
+}

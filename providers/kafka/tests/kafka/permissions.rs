@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
-use corriere_core::provider::Cursor;
+use corriere_core::provider::{Cursor, LagGauge};
 use corriere_core::{ConsumerOptions, Destination};
 use rdkafka::Message as _;
 
@@ -129,7 +129,8 @@ async fn refused_dead_letter_degrades_health_until_the_permission_is_granted() {
     grant("latecomer", "READ group corriere.queue.late");
     create_topics(&["late", "DLQ.late"], 1).await;
     let count = async |_: u32| _ = HANDLED.fetch_add(1, Ordering::Relaxed);
-    let app = start(&url_of("latecomer"), ListenerDef::new("late", count).queue("late")).await;
+    let eager = format!("{}&kafka.partition.assignment.strategy=range", url_of("latecomer"));
+    let app = start(&eager, ListenerDef::new("late", count).queue("late")).await;
     let session = connect(&url("")).await.unwrap();
     send(&session, "late", "not a number").await.unwrap();
     wait_until("the letter is stuck", || problem(&app, "late").is_some()).await;
@@ -138,6 +139,16 @@ async fn refused_dead_letter_degrades_health_until_the_permission_is_granted() {
     assert!(health.detail.as_ref().unwrap().contains("WRITE on the topic `DLQ.late`"), "{health:?}");
     send(&session, "late", "1").await.unwrap();
     wait_until("a later record is handled", || HANDLED.load(Ordering::Relaxed) == 1).await;
+
+    // The letter must not keep its partition from moving. An eager rebalance revokes every partition.
+    let second = start(&eager, ListenerDef::new("late", count).queue("late")).await;
+    wait_until("the second has begun to join", || {
+        LagGauge::all().iter().filter(|(destination, ..)| destination.name() == "late").count() == 2
+    })
+    .await;
+    send(&session, "late", "2").await.unwrap();
+    wait_until("the rebalance is complete", || HANDLED.load(Ordering::Relaxed) == 2).await;
+    or_timeout(second.stop()).await;
 
     grant("latecomer", "WRITE topic DLQ.late");
     let letters = native_reader("DLQ.late");

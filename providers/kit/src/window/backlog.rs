@@ -23,6 +23,8 @@ pub(crate) struct Entry<T> {
     pub(super) arrival: u64,
     pub(super) bytes: usize,
     pub(super) is_revoked: bool,
+    /// Whether an attempt to send its dead letter has failed.
+    is_stuck: bool,
     place: Place,
 }
 
@@ -108,6 +110,7 @@ impl<T> Backlog<T> {
             arrival: self.arrivals,
             bytes: incoming.message.size(),
             is_revoked: false,
+            is_stuck: false,
             place: Place::Outside,
             incoming,
         }
@@ -244,6 +247,10 @@ impl<T> Backlog<T> {
         self.rejected.get(&arrival)
     }
 
+    pub(crate) fn mark_stuck(&mut self, arrival: u64) {
+        self.rejected.entry(arrival).and_modify(|(entry, _)| entry.is_stuck = true);
+    }
+
     pub(crate) fn finish_dead_letter(&mut self, arrival: u64) {
         if let Some((entry, _)) = self.rejected.remove(&arrival) {
             self.finish(entry);
@@ -280,9 +287,11 @@ impl<T> Backlog<T> {
         self.give_back(entries)
     }
 
-    /// Removes the ready and the delayed messages whose tags match, and returns them with their current counts.
+    /// Removes the ready, the delayed and the stuck messages whose tags match, and returns them with their current counts.
     pub(super) fn withdraw(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
-        let entries = self.extract_deliverable(|message| matches(&message.tag));
+        let mut entries = self.extract_deliverable(|message| matches(&message.tag));
+        let stuck = self.rejected.extract_if(|_, (entry, _)| entry.is_stuck && matches(&entry.incoming.tag));
+        entries.extend(stuck.map(|(_, (entry, _))| entry));
         self.give_back(entries)
     }
 

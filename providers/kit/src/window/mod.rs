@@ -269,8 +269,9 @@ impl<T> Window<T> {
         Some(&entry.incoming.tag)
     }
 
-    /// Takes back the matching messages that wait for a consumer, their key or a redelivery, so that another process
-    /// can continue with them. Their [`failures`](Incoming::failures) are up to date, and their order is arbitrary.
+    /// Takes back the matching messages that wait for a consumer, their key, a redelivery or a dead letter that has
+    /// failed, so that another process can continue with them.
+    /// Their [`failures`](Incoming::failures) are up to date, and their order is arbitrary.
     pub fn withdraw(&mut self, matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
         let messages = self.backlog.withdraw(matches);
         self.assign_ready();
