@@ -159,8 +159,7 @@ async fn retry_ends_under_a_policy_that_would_wait_for_ever() {
             0 => Err::<(), _>(ListenerError::dead_letter("wrong")),
             _ => Err(ListenerError::redeliver("down")),
         });
-    let listener =
-        listener.set("redelivery.maximum_redeliveries", "-1").set("redelivery.initial_delay", "0ms");
+    let listener = listener.set("redelivery.maximum_redeliveries", "-1").set("redelivery.delay", "0ms");
     let app = setup.start([listener.queue(&setup.name)]).await;
     setup.send(&app, &setup.name, [1]).await;
     wait_for_count(&app.dead_letters(), "orders", 1).await;

@@ -5,34 +5,48 @@ mod handlers;
 mod scenarios;
 mod support;
 
+use std::panic::AssertUnwindSafe;
+
 use corriere_tests::databases::Database;
 use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
+use futures_util::FutureExt;
+use futures_util::future::{LocalBoxFuture, join_all};
 
 use self::support::Setup;
 use crate::peer::{Peer, shared_postgres};
 
+/// Runs `scenarios` side by side, each to its end even if another fails.
+async fn run_all(scenarios: Vec<LocalBoxFuture<'_, ()>>) {
+    let results =
+        join_all(scenarios.into_iter().map(|scenario| AssertUnwindSafe(scenario).catch_unwind())).await;
+    let failed = Vec::from_iter((0..results.len()).filter(|index| results[*index].is_err()));
+    assert!(failed.is_empty(), "the scenarios {failed:?} have failed");
+}
+
 /// Runs the scenarios of a broker that can be browsed.
 async fn with_browser(setup: impl Fn() -> Setup) {
-    tokio::join!(
+    run_all(vec![
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup())),
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup())),
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
-    );
+    ])
+    .await;
 }
 
 /// Runs the scenarios of a broker that cannot.
 async fn without_browser(setup: impl Fn() -> Setup) {
-    tokio::join!(
+    run_all(vec![
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup().collecting())),
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
-    );
+    ])
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,11 +113,12 @@ async fn dead_letters_on_nats() {
 #[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
 async fn dead_letters_on_kafka() {
     let setup = || Setup::remote(&format!("{}?kafka.partitions=1", Kafka::shared().url()));
-    tokio::join!(
-        without_browser(setup),
+    run_all(vec![
+        Box::pin(without_browser(setup)),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup().collecting())),
-    );
+    ])
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -178,10 +178,7 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
             }
             Ok::<_, ListenerError>(number)
         };
-        ListenerDef::new(mode, forward)
-            .queue(input(mode))
-            .set("acknowledge", mode)
-            .set("send_to", &replies_queue)
+        ListenerDef::new(mode, forward).queue(input(mode)).set("ack", mode).set("send_to", &replies_queue)
     };
     let listeners =
         MODES.map(forwarder).into_iter().chain([replies.listener("replies").queue(&replies_queue)]);
