@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, ConnectionFactory};
 
 use crate::identity_provider::{IdentityProvider, SECRET, sign_token};
@@ -85,9 +86,12 @@ async fn topics_and_groups_are_created_and_deleted_with_a_token() {
     let topic = corriere_core::Destination::topic("oauth.prices").unwrap();
     let consumer = session.create_shared_durable_consumer(&topic, "oauth").await.unwrap();
     consumer.close().await.unwrap();
-    or_timeout(session.unsubscribe("oauth")).await.unwrap();
-    let error = or_timeout(session.unsubscribe("oauth")).await.unwrap_err().to_string();
-    assert!(error.contains("oauth"), "{error}");
+    or_timeout(session.unsubscribe_shared("oauth")).await.unwrap();
+    let error = or_timeout(session.unsubscribe_shared("oauth")).await.unwrap_err();
+    assert!(
+        matches!(error, corriere_core::Error::Provider(ProviderError::UnknownSubscription { .. })),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
