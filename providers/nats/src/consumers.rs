@@ -14,8 +14,9 @@ use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::time::timeout;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, REPLY_TIMEOUT};
 use crate::error::{Failure, may_not_publish};
 use crate::{message, names, streams};
 
@@ -267,8 +268,14 @@ impl Consumer {
 
     /// Asks whether another connection is using the consumer. JetStream knows only of those that are pulling at this moment.
     async fn is_in_use(&self) -> Result<bool, Failure> {
+        self.is_in_use_within(REPLY_TIMEOUT).await
+    }
+
+    /// Only silence says no if this connection attends itself, so that answer takes all of `patience`.
+    async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
         let subject = self.connection.endpoint.subjects.presence(&self.stream, &self.name);
-        match self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?.wait().await {
+        let reply = self.connection.request(subject.into(), HeaderMap::new(), Bytes::new()).await?;
+        match timeout(patience, reply.wait()).await.unwrap_or(Err(Failure::TimedOut)) {
             Ok(_) => Ok(true),
             Err(Failure::NoResponders | Failure::TimedOut) => Ok(false),
             Err(failure) => Err(failure),
@@ -277,10 +284,11 @@ impl Consumer {
 
     /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the caller has `held`.
     /// They were lost in a crash or on their way, and later messages would overtake them until `ack_wait` ends. Does
-    /// nothing if another connection may be using the consumer, because it may have them.
-    pub(crate) async fn reclaim(&self, held: &HashSet<u64>) -> Result<(), Failure> {
+    /// nothing if another connection may be using the consumer, because it may have them. Such a connection has
+    /// `patience` to say so.
+    pub(crate) async fn reclaim(&self, held: &HashSet<u64>, patience: Duration) -> Result<(), Failure> {
         let Some(info) = self.info().await? else { return Ok(()) };
-        if info.num_ack_pending <= held.len() || self.is_in_use().await? {
+        if info.num_ack_pending <= held.len() || self.is_in_use_within(patience).await? {
             return Ok(());
         }
         let last = info.delivered.stream_sequence;

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::replies::Replies;
-pub(crate) use self::replies::{Reply, request_number};
+pub(crate) use self::replies::{REPLY_TIMEOUT, Reply, request_number};
 use crate::endpoint::Endpoint;
 use crate::error::{Failure, rejected};
 

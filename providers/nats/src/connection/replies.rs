@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::{Failure, may_not_publish, rejected};
 
 /// The time after which a request counts as lost. NATS drops requests silently when a server fails.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unanswered requests, by the number that ends their reply subject.
 #[derive(Clone, Default)]

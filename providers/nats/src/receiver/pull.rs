@@ -19,7 +19,7 @@ use super::Tag;
 use super::crashes::CrashCounts;
 use super::monitor::{Monitor, Pulls};
 use super::unreadable::{Search, Unreadable};
-use crate::connection::{Connection, RETRY_DELAY, request_number};
+use crate::connection::{Connection, REPLY_TIMEOUT, RETRY_DELAY, request_number};
 use crate::consumers::{self, Consumer, INACTIVE_THRESHOLD};
 use crate::error::rejected;
 use crate::message::{self, Metadata, Original};
@@ -67,6 +67,15 @@ pub(crate) struct PullReceiver {
     /// The latest acknowledgement, unless the server is known to have processed it.
     unconfirmed_ack: Option<Subject>,
     tasks: JoinSet<()>,
+}
+
+/// What is known about the cause of a broken pull.
+enum Break {
+    Unexplained,
+    /// A malformed message broke it, and is being dead-lettered.
+    CulpritRemoved,
+    /// A malformed message seems to break it each time, and cannot be found.
+    CulpritRemains,
 }
 
 /// The latest request for messages.
@@ -132,7 +141,7 @@ impl PullReceiver {
             tasks: JoinSet::new(),
         };
         // As long as nobody attends, NATS reports that at once.
-        receiver.reclaim().await;
+        receiver.reclaim(REPLY_TIMEOUT).await;
         if !is_foreign && !subscription.is_private() {
             receiver.tasks.spawn(receiver.consumer.attend().await?);
         }
@@ -146,9 +155,9 @@ impl PullReceiver {
         self.held.iter().chain(waiting).copied().collect()
     }
 
-    async fn reclaim(&self) {
+    async fn reclaim(&self, patience: Duration) {
         if self.reclaims
-            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.accounted_for())).await
+            && let Err(failure) = Box::pin(self.consumer.reclaim(&self.accounted_for(), patience)).await
         {
             tracing::warn!(
                 consumer = self.consumer.name,
@@ -160,29 +169,33 @@ impl PullReceiver {
 
     /// Deals with what a broken pull has lost. Returns `false` if it must be called again before the next pull.
     async fn recover(&mut self, window: &mut Window<Tag>) -> bool {
-        let may_reclaim = !self.is_interrupted() || self.remove_unreadable(window).await;
+        let cause =
+            if self.is_interrupted() { self.remove_unreadable(window).await } else { Break::Unexplained };
         if self.search.is_paused() {
             return false;
         }
-        if may_reclaim {
-            self.reclaim().await;
+        match cause {
+            Break::Unexplained => self.reclaim(REPLY_TIMEOUT).await,
+            // No server has failed, so the other processes answer promptly.
+            Break::CulpritRemoved => self.reclaim(INTERRUPTED_PULL_TIMEOUT).await,
+            // It would come first again.
+            Break::CulpritRemains => {}
         }
         true
     }
 
-    /// Dead-letters the messages that may have broken the connection, because they would break the next one too. Returns
-    /// `false` if such a message seems to remain.
-    async fn remove_unreadable(&mut self, window: &mut Window<Tag>) -> bool {
+    /// Dead-letters the messages that may have broken the connection, because they would break the next one too.
+    async fn remove_unreadable(&mut self, window: &mut Window<Tag>) -> Break {
         let known = self.accounted_for();
         let info = match self.consumer.info().await {
             Ok(Some(info)) if info.num_ack_pending > known.len() => info,
             // The monitor deals with a consumer that does not answer.
             _ => {
                 self.search.abandon();
-                return true;
+                return Break::Unexplained;
             }
         };
-        let (mut found, mut is_stuck) = (Vec::new(), false);
+        let (mut found, mut outcome) = (Vec::new(), Break::Unexplained);
         if let Err(failure) = self.search.run(&self.consumer, &info, &known, &mut found).await {
             let reason = format!(
                 "the connection broke while {} was delivering the sequences {} to {}, which cannot be searched for a \
@@ -192,7 +205,9 @@ impl PullReceiver {
                 info.delivered.stream_sequence,
             );
             tracing::warn!("{reason}");
-            is_stuck = self.monitor.suspect_messages(&info, reason);
+            if self.monitor.suspect_messages(&info, reason) {
+                outcome = Break::CulpritRemains;
+            }
         }
         for Unreadable { subject, sequence, stored_at_nanos, headers, encoded_headers, payload } in found {
             let cause = format!(
@@ -208,8 +223,9 @@ impl PullReceiver {
             self.held.insert(sequence);
             window.dead_letter(incoming, Cause::failure(cause));
             self.monitor.set_pulls(Pulls::Working);
+            outcome = Break::CulpritRemoved;
         }
-        !is_stuck
+        outcome
     }
 
     pub(super) async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {

@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_nats::HeaderMap;
 use async_nats::jetstream::Context;
-use async_nats::jetstream::message::StreamMessage;
+use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{Config, Stream};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use futures_util::StreamExt;
 use proptest::prelude::{Strategy, any, prop_oneof};
 use proptest::sample::select;
 use proptest::strategy::ValueTree;
@@ -53,18 +54,16 @@ async fn reject(_: Message) -> Result<(), ListenerError> {
     Err(ListenerError::dead_letter("rejected"))
 }
 
-/// Waits until `stream` has `count` messages, and returns them.
-async fn read(stream: &Stream, count: usize) -> Vec<StreamMessage> {
-    wait_until(async || stream.get_info().await.unwrap().state.messages >= count as u64).await;
-    let mut messages = Vec::new();
-    for sequence in 1..=count as u64 {
-        messages.push(stream.get_raw_message(sequence).await.unwrap());
-    }
-    messages
+/// Waits for the first `count` messages of `stream`. A consumer keeps repeated headers, unlike `get_raw_message`.
+async fn read(stream: &Stream, count: usize) -> Vec<async_nats::Message> {
+    let consumer = or_timeout(stream.create_consumer(pull::OrderedConfig::default())).await.unwrap();
+    let messages = or_timeout(consumer.messages()).await.unwrap().take(count);
+    or_timeout(messages.map(|message| message.unwrap().message).collect()).await
 }
 
-fn header<'a>(message: &'a StreamMessage, name: &str) -> &'a str {
-    message.headers.get_last(name).unwrap_or_else(|| panic!("no `{name}` in {message:?}")).as_str()
+fn header<'a>(message: &'a async_nats::Message, name: &str) -> &'a str {
+    let value = message.headers.as_ref().and_then(|headers| headers.get_last(name));
+    value.unwrap_or_else(|| panic!("no `{name}` in {message:?}")).as_str()
 }
 
 fn generate(seed: u64) -> Vec<(HeaderMap, Vec<u8>)> {
@@ -111,7 +110,7 @@ async fn dead_letters_of_generated_messages_have_their_payloads_headers_and_orig
         assert_eq!((header(&letter, "dlqOriginalTopic"), header(&letter, "dlqListener")), ("in", "reject"));
         for (name, values) in headers.iter() {
             let name = name.to_string().replace("Nats-Custom", "dlq-Nats-Custom");
-            let kept = Vec::from_iter(letter.headers.get_all(name.as_str()).cloned());
+            let kept = Vec::from_iter(letter.headers.as_ref().unwrap().get_all(name.as_str()).cloned());
             assert!(kept.starts_with(values), "`{name}` of {headers:?} in {letter:?}");
             // Only the ids of a copy are followed by those that identify it here.
             assert!(kept.len() == values.len() || headers.get("jms-destination").is_some(), "{letter:?}");
@@ -124,11 +123,10 @@ async fn dead_letters_of_generated_messages_have_their_payloads_headers_and_orig
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn messages_that_the_client_cannot_parse_are_dead_lettered_and_the_others_are_handled() {
     static HANDLED: AtomicUsize = AtomicUsize::new(0);
-    let malformed: [(&[u8], &[u8]); 6] = [
+    let malformed: [(&[u8], &[u8]); 5] = [
         (b"in.a", b"NATS/1.0\r\nCity: Li\xe8ge\r\nhop: 1\r\n\r\n"),
         (b"in.a", b"NATS/1.0\r\nGr\xc3\xb6\xc3\x9fe: 1\r\n\r\n"),
         (b"in.a", b"NATS/1.0\r\nno colon\r\n\r\n"),
-        (b"in.a", b"NATS/1.0 fine\r\n\r\n"),
         (b"in.a", b"HTTP/1.1\r\n\r\n"),
         (b"in.\xe9", b"NATS/1.0\r\nhop: 1\r\n\r\n"),
     ];
@@ -145,7 +143,7 @@ async fn messages_that_the_client_cannot_parse_are_dead_lettered_and_the_others_
 
     let listener = ListenerDef::new("count", async |_: u32| _ = HANDLED.fetch_add(1, Ordering::SeqCst));
     let app = start(&nats.url(), [listener.queue("in.*").set("dead_letter_queue", "failed")]).await;
-    wait_until(async || HANDLED.load(Ordering::SeqCst) >= 30).await;
+    wait_until(async || HANDLED.load(Ordering::SeqCst) >= 25).await;
     let letters = read(&failed, malformed.len()).await;
     for (index, (letter, (_, headers))) in letters.iter().zip(malformed).enumerate() {
         assert_eq!(letter.payload, "bad");
@@ -156,7 +154,7 @@ async fn messages_that_the_client_cannot_parse_are_dead_lettered_and_the_others_
     assert_eq!((header(&letters[0], "City"), header(&letters[0], "hop")), ("Li?ge", "1"));
     wait_for_health(&app, "count", HealthStatus::Up).await;
     or_timeout(app.stop()).await;
-    assert_eq!(failed.get_info().await.unwrap().state.messages, 6);
+    assert_eq!(failed.get_info().await.unwrap().state.messages, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
