@@ -30,6 +30,7 @@ static IS_ANYONE_AT_HOME: AtomicBool = AtomicBool::new(false);
 
 #[jms_listener(
     topic = "orders",
+    subscription = "payments",
     durable = true,
     shared = true,
     concurrency = "2-4",
@@ -46,7 +47,7 @@ async fn charge_order(order: Value, template: Bean<JmsTemplate>) -> anyhow::Resu
 }
 
 /// The second subscriber, which a retry must not reach.
-#[jms_listener(topic = "orders", durable = true, shared = true)]
+#[jms_listener(topic = "orders", subscription = "statistics", durable = true, shared = true)]
 async fn count_order(_order: Value) {}
 
 #[jms_listener(queue = "receipts", concurrency = "2-2", redelivery(initial_delay = "10m"))]

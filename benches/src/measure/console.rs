@@ -74,7 +74,7 @@ pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> 
         }
     };
     let causes = begin.elapsed();
-    ensure!(summary["causes"] == 2, "expected two causes: {summary}");
+    ensure!(summary["groups"].as_array().is_some_and(|it| it.len() == 2), "expected two causes: {summary}");
     let page = get(&app, "dead-letters/on_order/letters").await?;
     let both = begin.elapsed();
     ensure!(page["letters"].as_array().is_some_and(|it| !it.is_empty()), "the page has no letters");

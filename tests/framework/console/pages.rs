@@ -129,8 +129,8 @@ async fn backlog_on_a_remote_broker_is_counted_up_to_a_limit() {
     let builder = Application::builder().url(broker.listen_urls().remove(0));
     let (_app, client) = start(builder.listeners([stopped("short"), stopped("long")])).await;
     let backlog = |name: &str| client.get(&format!("listeners/{name}"))["backlog"].clone();
-    wait_until("the short one is exact", || backlog("short") == json!({ "count": 3, "is_complete": true }))
-        .await;
+    let is_exact = |amount: Value| amount["count"] == 3 && amount["is_complete"] == true;
+    wait_until("the short one is exact", || is_exact(backlog("short"))).await;
     wait_until("the long one is a lower bound", || backlog("long")["is_complete"] == false).await;
     assert_eq!(broker.broker().unwrap().counts(&queue("long")).unwrap().pending, 1_000);
 }

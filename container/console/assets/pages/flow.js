@@ -17,9 +17,9 @@ const CAUSE_COLUMNS = [
   { ...column("Letters", amount), style: "number" },
 ];
 const ERROR_COLUMNS = [
-  column("Listener", (it) => listenerLink(it.id)),
-  { ...column("Error", (it) => errorText(it.last_error.error)), style: "fill" },
-  column("When", (it) => relativeTime(it.last_error.at)),
+  column("Listener", (it) => listenerLink(it.listener)),
+  { ...column("Error", (it) => errorText(it.error)), style: "fill" },
+  column("When", (it) => relativeTime(it.at)),
 ];
 
 async function showMermaid() {
@@ -54,8 +54,10 @@ function causeCard(summaries) {
 }
 
 function errorCard(listeners) {
-  const failed = listeners.filter((it) => it.last_error).sort((a, b) => b.last_error.at - a.last_error.at);
-  const content = failed.length > 0 ? table(ERROR_COLUMNS, failed.slice(0, MAX_ROWS)) : empty("No handler has failed.");
+  const all = listeners.flatMap(({ id, errors }) => errors.map((it, rank) => ({ ...it, listener: id, rank })));
+  // Each listener's latest error is chosen first, so that one that fails all the time does not hide the others.
+  const latest = all.sort((a, b) => a.rank - b.rank || b.at - a.at).slice(0, MAX_ROWS).sort((a, b) => b.at - a.at);
+  const content = latest.length > 0 ? table(ERROR_COLUMNS, latest) : empty("No handler has failed.");
   return card(["Latest errors", thisProcess()], null, content);
 }
 

@@ -15,6 +15,8 @@ use crate::service::Service;
 
 /// The number of seconds that the list's small chart covers.
 const TREND_POINTS: usize = 60;
+/// The number of errors in a listener's summary. Its details have all that are remembered.
+const LATEST_ERRORS: usize = 6;
 
 pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     let counts = service.counts().await;
@@ -94,7 +96,7 @@ pub(super) fn summary(service: &Service, counts: &Counts, container: &ListenerCo
         "retrying": container.pending_retries().len(),
         "backlog": counts.of(listener.id).backlog,
         "dead_letters": counts.dead_letters_of(listener.id),
-        "last_error": container.recent_failures().first().map(describe_failure),
+        "errors": container.recent_failures().iter().take(LATEST_ERRORS).map(describe_failure).collect::<Vec<_>>(),
     })
 }
 
