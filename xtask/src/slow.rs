@@ -53,9 +53,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_room",
     "zeep_publishes_subscribes_and_pulls_notifications",
     "inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row",
-    // Dead letters on the slowest peers.
+    // Dead letters on the slowest peers, and in large numbers.
     "dead_letters_in_mariadb",
     "dead_letters_on_kafka",
+    "first_page_of_100k_dead_letters_is_quick",
     // Outages.
     "idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards",
     // Networks of brokers.

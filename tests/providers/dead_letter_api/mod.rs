@@ -2,6 +2,7 @@
 
 mod crash;
 mod handlers;
+mod scale;
 mod scenarios;
 mod support;
 
@@ -31,6 +32,7 @@ async fn with_browser(setup: impl Fn() -> Setup) {
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup())),
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
     ])
     .await;
@@ -42,6 +44,7 @@ async fn without_browser(setup: impl Fn() -> Setup) {
         Box::pin(crash::retry_of_one_cause_survives_a_kill(setup().collecting())),
         Box::pin(scenarios::letters_are_listed_edited_and_discarded(setup().collecting())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup())),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().with_named_queue())),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(setup().collecting())),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
@@ -112,9 +115,13 @@ async fn dead_letters_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Kafka; run `cargo xtask soak`"]
 async fn dead_letters_on_kafka() {
-    let setup = || Setup::remote(&format!("{}?kafka.partitions=1", Kafka::shared().url()));
+    let partitioned =
+        |count: u32| Setup::remote(&format!("{}?kafka.partitions={count}", Kafka::shared().url()));
+    let setup = || partitioned(1);
     run_all(vec![
         Box::pin(without_browser(setup)),
+        Box::pin(scenarios::letters_of_another_service_are_left_alone(partitioned(3))),
+        Box::pin(scenarios::letters_are_listed_edited_and_discarded(partitioned(3).collecting())),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::raw_headers_outlast_a_failed_retry(setup().collecting())),
     ])

@@ -19,6 +19,7 @@ const LISTENERS: &str = "[listener_containers.default]\nmaximum_recovery_interva
 pub(super) struct Setup {
     broker: String,
     database: String,
+    listeners: String,
     /// A destination name of this scenario's own.
     pub(super) name: String,
     pub(super) has_groups: bool,
@@ -31,6 +32,7 @@ impl Setup {
         Self {
             broker: format!("[connection_factories.default]\nurl = '{url}'\n"),
             database: String::new(),
+            listeners: LISTENERS.to_owned(),
             name: format!("remote.letters-{}", NUMBER.fetch_add(1, Ordering::Relaxed)),
             has_groups: true,
             directory: tempfile::tempdir().unwrap(),
@@ -58,6 +60,11 @@ impl Setup {
         Self { has_groups: false, ..self }
     }
 
+    pub(super) fn with_named_queue(mut self) -> Self {
+        self.listeners += "dead_letter_queue = '{destination}.failed'\n";
+        self
+    }
+
     pub(super) fn with_database(self, url: &str) -> Self {
         Self { database: format!("[data_sources.db]\nurl = '{url}'\noutbox_lease = '4s'\n"), ..self }
     }
@@ -81,7 +88,7 @@ impl Setup {
     }
 
     pub(super) fn config(&self) -> String {
-        format!("{}{}{LISTENERS}", self.broker, self.database)
+        format!("{}{}{}", self.broker, self.database, self.listeners)
     }
 
     pub(super) async fn start(&self, listeners: impl IntoIterator<Item = ListenerDef>) -> Application {
@@ -89,7 +96,7 @@ impl Setup {
     }
 
     pub(super) async fn start_without_database(&self, listeners: [ListenerDef; 1]) -> Application {
-        start(application_builder(&format!("{}{LISTENERS}", self.broker)).listeners(listeners)).await
+        start(application_builder(&format!("{}{}", self.broker, self.listeners)).listeners(listeners)).await
     }
 
     /// Sends each number as its text. Numbers with the same remainder by 3 share a group.
