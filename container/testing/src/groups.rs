@@ -72,14 +72,16 @@ impl Groups {
         }
     }
 
-    /// Gives a message from a copy the destination that it was sent to.
+    /// Gives a message from a copy, or its dead letter, the destination that it was sent to.
     pub(super) fn restore(&self, message: &mut Arc<Message>) {
-        let groups = self.0.lock();
-        let from = message.headers().destination.as_ref();
-        if let Some(group) =
-            groups.iter().find(|group| Some(&group.source) == from && group.source != group.queue)
-        {
-            Arc::make_mut(message).headers_mut().destination = Some(group.queue.clone());
+        for Group { queue, source, .. } in self.0.lock().iter().filter(|group| group.source != group.queue) {
+            if message.headers().destination.as_ref() == Some(source) {
+                Arc::make_mut(message).headers_mut().destination = Some(queue.clone());
+            }
+            if message.original_destination().as_ref() == Some(source) {
+                let properties = Arc::make_mut(message).properties_mut_unchecked();
+                properties.set_unchecked(dead_letter::ORIGINAL_DESTINATION, queue.to_string().into());
+            }
         }
     }
 }

@@ -18,6 +18,7 @@ mod explorer;
 mod faults;
 mod groups;
 mod idle;
+mod inspection;
 mod interceptor;
 mod observer;
 mod probe;
@@ -204,13 +205,17 @@ impl TestApp {
     /// # Panics
     /// Panics if startup fails.
     pub async fn start(mut self) -> RunningTestApp {
-        let configured_queues = default_queues(&self.document);
+        // Each look at the document parses it, which a test with `faults` pays for in every run.
+        let sources = self.document.key_in_each("data_sources", "url");
+        let sets_source = self.overrides.iter().any(|(key, _)| key.starts_with("data_sources"));
+        let configured_queues = if sources.is_empty() { None } else { default_queues(&self.document) };
         // The outbox relay would publish a real database's rows to the test broker, and then delete them.
-        let databases = use_temporary_databases(&mut self.document);
+        let databases = use_temporary_databases(&mut self.document, sources);
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
-        let default_queues = configured_queues.or_else(|| default_queues(&self.document));
+        let default_queues =
+            configured_queues.or_else(|| sets_source.then(|| default_queues(&self.document))?);
         if !matches!(self.production, Production::Configured) {
             replace_unresolved_urls(&mut self.document);
         }
@@ -218,7 +223,11 @@ impl TestApp {
             reconnect_at_once(&mut self.document);
         }
         #[cfg(feature = "sql")]
-        let schemas = corriere_sql::harness::TestSchema::create_for(&mut self.document).await;
+        let schemas = if sets_source {
+            corriere_sql::harness::TestSchema::create_for(&mut self.document).await
+        } else {
+            Ok(Vec::new())
+        };
         let Self { document, customizers, listeners, transport, production, run, .. } = self;
         let setup = Setup {
             document,
@@ -260,9 +269,8 @@ fn reconnect_at_once(document: &mut Document) {
     }
 }
 
-/// Points each data source at a new SQLite file. Returns the directory of the files, if there are any.
-fn use_temporary_databases(document: &mut Document) -> Option<TempDir> {
-    let keys = document.key_in_each("data_sources", "url");
+/// Points each data source's URL in `keys` at a new SQLite file. Returns the directory of the files, if there are any.
+fn use_temporary_databases(document: &mut Document, keys: Vec<String>) -> Option<TempDir> {
     if keys.is_empty() {
         return None;
     }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_broker::Broker;
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event, Profile,
@@ -12,6 +13,7 @@ use corriere_core::provider::{
 };
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
+use super::inspection::{self, Positions};
 use super::run::Run;
 
 /// Holds a duplicate id while the message is in the test broker, if that must not act on it.
@@ -60,7 +62,9 @@ impl Rules {
 #[derive(Clone, Debug)]
 pub(super) struct RuledProvider {
     pub(super) rules: Rules,
-    pub(super) broker: Arc<dyn Provider>,
+    /// The way to the test broker.
+    pub(super) route: Arc<dyn Provider>,
+    pub(super) broker: Broker,
     pub(super) run: Arc<Run>,
 }
 
@@ -95,7 +99,7 @@ impl RuledProvider {
 #[deny(clippy::missing_trait_methods, reason = "a default would replace the production provider's rule")]
 impl Provider for RuledProvider {
     fn clock(&self) -> Clock {
-        self.broker.clock()
+        self.route.clock()
     }
 
     fn check_destination(
@@ -114,26 +118,27 @@ impl Provider for RuledProvider {
         self.note("a send to", message.headers().destination.as_ref(), self.rules.check_send(message))
     }
 
+    /// A dead-letter queue of the test broker is no log, so its readers need no group.
     fn consumer_group(
         &self,
-        destination: &Destination,
-        kind: &SubscriptionKind,
-        client_id: Option<&str>,
-        cursor: &Cursor,
+        _: &Destination,
+        _: &SubscriptionKind,
+        _: Option<&str>,
+        _: &Cursor,
     ) -> Option<String> {
-        self.rules.provider.consumer_group(destination, kind, client_id, cursor)
+        None
     }
 
     fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
-        self.broker.backlog(destination, subscription)
+        Provider::backlog(&self.broker, destination, subscription)
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        self.broker.dead_letter_queues(source)
+        self.route.dead_letter_queues(source)
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> RedeliveryPolicy {
-        self.broker.redelivery_policy(destination)
+        self.route.redelivery_policy(destination)
     }
 
     fn restricts_property_names(&self) -> bool {
@@ -169,9 +174,14 @@ impl Provider for RuledProvider {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
-        let sink = Arc::new(RuledSink { client: sink, run: Arc::clone(&self.run) });
-        let broker = self.broker.connect(options, sink).await?;
-        Ok(Arc::new(RuledConnection { provider: self.clone(), broker }))
+        let positions = Arc::default();
+        let sink = Arc::new(RuledSink {
+            client: sink,
+            run: Arc::clone(&self.run),
+            positions: Arc::clone(&positions),
+        });
+        let broker = self.route.connect(options, sink).await?;
+        Ok(Arc::new(RuledConnection { provider: self.clone(), broker, positions }))
     }
 }
 
@@ -179,6 +189,7 @@ impl Provider for RuledProvider {
 struct RuledConnection {
     provider: RuledProvider,
     broker: Arc<dyn ProviderConnection>,
+    positions: Arc<Positions>,
 }
 
 impl ProviderConnection for RuledConnection {
@@ -190,7 +201,7 @@ impl ProviderConnection for RuledConnection {
         if let Err(error) = self.provider.check(&command) {
             return Receipt::ready(Err(error));
         }
-        let RuledProvider { rules, run, .. } = &self.provider;
+        let RuledProvider { rules, broker, run, .. } = &self.provider;
         match &mut command {
             Command::Send(send) => {
                 if !rules.profile.detects_duplicates {
@@ -199,6 +210,11 @@ impl ProviderConnection for RuledConnection {
                 run.groups.spread(&mut send.message);
             }
             Command::OpenSubscription(subscribe) => run.groups.join(subscribe),
+            Command::Browse { subscription, .. } => self.positions.add_browser(*subscription),
+            Command::RemoveBrowsed { queue, position } => {
+                return self.positions.remove(broker, queue, *position);
+            }
+            Command::Count { queue, .. } => return inspection::count(broker, queue),
             _ => {}
         }
         self.broker.submit(command)
@@ -208,6 +224,7 @@ impl ProviderConnection for RuledConnection {
 #[derive(Debug)]
 struct RuledSink {
     client: Arc<dyn DeliverySink>,
+    positions: Arc<Positions>,
     run: Arc<Run>,
 }
 
@@ -216,6 +233,7 @@ impl DeliverySink for RuledSink {
         for dispatch in &mut batch {
             rename_property(&mut dispatch.message, HIDDEN_DUPLICATE_ID, DUPLICATE_ID);
             self.run.groups.restore(&mut dispatch.message);
+            self.positions.assign(dispatch);
         }
         self.client.deliver(batch);
     }

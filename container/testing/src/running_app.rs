@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::Broker;
-use corriere_core::{Clock, ConnectionFactory, Destination, Message, identity};
+use corriere_core::{Clock, ConnectionFactory, Destination, Message, dead_letter, identity};
 use corriere_simulation::SimFileSystem;
 use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
@@ -30,7 +30,7 @@ pub struct RunningTestApp {
 
 impl RunningTestApp {
     pub(super) fn new(instance: Instance) -> Self {
-        let url = instance.stand_ins.url_for_test(&instance.broker);
+        let url = instance.stand_ins.url_for_test();
         let factory = ConnectionFactory::from_url(&url).unwrap_or_else(|error| panic!("{error}"));
         let destinations = instance.application().destinations().clone();
         let template = JmsTemplate::builder(factory)
@@ -188,7 +188,7 @@ impl RunningTestApp {
                 let received = template.from(format!("queue://{name}")).receive().await;
                 let received = received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}"));
                 let Some(message) = received else { break };
-                let listener = message.properties().get("dlqListener").map(ToString::to_string);
+                let listener = message.properties().get(dead_letter::LISTENER).map(ToString::to_string);
                 // The fault can make the outbox send a message twice, and then both copies fail.
                 if keys.insert((listener, identity::sender_key(&message))) || !self.run().has_struck() {
                     messages.push(message);

@@ -102,7 +102,7 @@ impl Setup {
         let endpoint = self.transport.open(&broker).await;
         let faults = FaultProvider::new(endpoint, self.clock.clone(), Arc::clone(&self.run));
         let stand_ins = Arc::new(StandIns::new(
-            &name,
+            broker.clone(),
             Arc::clone(&faults) as _,
             self.production.clone(),
             self.default_queues.clone(),

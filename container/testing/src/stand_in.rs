@@ -52,7 +52,7 @@ impl Production {
 /// The providers that one application connects through.
 #[derive(Debug)]
 pub(super) struct StandIns {
-    broker_name: String,
+    broker: Broker,
     /// The URL that stands for an embedded broker.
     url: String,
     /// The way to the test broker, with its faults.
@@ -69,15 +69,15 @@ pub(super) struct StandIns {
 
 impl StandIns {
     pub(super) fn new(
-        broker_name: &str,
+        broker: Broker,
         faults: Arc<dyn Provider>,
         production: Production,
         default_queues: Option<ConnectionFactory>,
         run: Arc<Run>,
     ) -> Self {
         Self {
-            broker_name: broker_name.to_owned(),
-            url: registry::register(broker_name, &faults),
+            url: registry::register(broker.name(), &faults),
+            broker,
             faults,
             production,
             default_queues,
@@ -93,26 +93,26 @@ impl StandIns {
 
     /// Returns the URL for the test's own sends and receives, which have no faults. The test plays other services on the
     /// same broker, so it has the same rules, unless the application uses several kinds of broker.
-    pub(super) fn url_for_test(&self, broker: &Broker) -> String {
+    pub(super) fn url_for_test(&self) -> String {
         let replaced = self.replaced.lock().clone();
         let name = |rules: &Option<Rules>| rules.as_ref().map(Rules::broker);
         match replaced.first() {
             Some(first @ Some(rules)) if replaced.iter().all(|other| name(other) == name(first)) => {
-                self.register(self.with_rules(rules.clone(), Arc::new(broker.clone())))
+                self.register(self.with_rules(rules.clone(), Arc::new(self.broker.clone())))
             }
-            _ => format!("vm://{}", self.broker_name),
+            _ => format!("vm://{}", self.broker.name()),
         }
     }
 
-    fn with_rules(&self, rules: Rules, broker: Arc<dyn Provider>) -> Arc<dyn Provider> {
+    fn with_rules(&self, rules: Rules, route: Arc<dyn Provider>) -> Arc<dyn Provider> {
         self.run.on_rules(rules.broker());
-        Arc::new(RuledProvider { rules, broker, run: Arc::clone(&self.run) })
+        Arc::new(RuledProvider { rules, route, broker: self.broker.clone(), run: Arc::clone(&self.run) })
     }
 
     /// Returns a URL that the application takes for a remote broker.
     fn register(&self, provider: Arc<dyn Provider>) -> String {
         let mut providers = self.providers.lock();
-        let url = registry::register(&format!("{}/{}", self.broker_name, providers.len()), &provider);
+        let url = registry::register(&format!("{}/{}", self.broker.name(), providers.len()), &provider);
         providers.push(provider);
         url
     }

@@ -23,7 +23,7 @@ fn corrected_services_pass_with_faults_100_times() {
 async fn each_order_gets_one_email(app: TestApp, is_idempotent: bool) {
     let on_order = ListenerDef::new("on_order", async |id: i64| id).queue("orders");
     let on_email = ListenerDef::new("on_email", async |id: i64, emails: Bean<Effects>| emails.add(id));
-    let on_email = if is_idempotent { on_email.set("idempotent", "true") } else { on_email };
+    let on_email = if is_idempotent { on_email.set("idempotent.enabled", "true") } else { on_email };
     let listeners = [on_order.set("ack", "transacted").set("send_to", "emails"), on_email.queue("emails")];
     let app = app.listeners(listeners).bean(Effects::default()).start().await;
 

@@ -15,6 +15,13 @@ use serde::de::DeserializeOwned;
 
 const DATABASE: &str = "data_sources.shop.url = 'sqlite:unused'";
 
+/// Gives the template a connection of its own, whose loss leaves the listener connected.
+const SEPARATE_TEMPLATE: &str = "
+    connection_factories.default.url = 'vm://local'
+    connection_factories.other.url = 'vm://local'
+    listener_containers.default.connection_factory = 'default'
+    templates.sender.connection_factory = 'other'";
+
 /// What the handlers have done outside the broker and the database.
 #[derive(Default)]
 struct Effects(Mutex<Vec<i64>>);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 
-use super::{DATABASE, Effects, drain, repeat};
+use super::{DATABASE, Effects, SEPARATE_TEMPLATE, drain, repeat};
 
 #[test]
 #[ignore = "runs each test 100 times"]
@@ -148,7 +148,7 @@ async fn send_until_confirmed(number: i64, template: Bean<JmsTemplate>) {
 
 #[corriere::test(faults)]
 async fn handler_repeats_its_own_send(app: TestApp) {
-    let app = app.listeners([send_until_confirmed::DEF]).start().await;
+    let app = app.config(SEPARATE_TEMPLATE).listeners([send_until_confirmed::DEF]).start().await;
     app.send("in", &7).await;
     assert!(drain::<i64>(&app, "out").await.contains(&7));
 }

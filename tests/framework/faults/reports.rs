@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use corriere::prelude::*;
 
-use super::Effects;
+use super::{Effects, SEPARATE_TEMPLATE};
 
 fn record() -> ListenerDef {
     ListenerDef::new("record", async |number: i64, effects: Bean<Effects>| effects.add(number)).queue("in")
@@ -68,7 +68,7 @@ async fn give_up_on_any_error(number: i64, template: Bean<JmsTemplate>) -> Resul
 #[corriere::test(faults)]
 #[should_panic(expected = "expected 1 dead-lettered, got 0 acknowledged, 1 failed, 2 dead-lettered")]
 async fn dead_letter_that_the_fault_causes_is_counted(app: TestApp) {
-    let app = app.listeners([give_up_on_any_error::DEF]).start().await;
+    let app = app.config(SEPARATE_TEMPLATE).listeners([give_up_on_any_error::DEF]).start().await;
     app.send("in", &0).await;
     app.send("in", &7).await;
     app.settled(give_up_on_any_error::DEF).await.dead_lettered().times(1);

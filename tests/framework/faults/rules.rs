@@ -1,5 +1,6 @@
 //! The test broker accepts what the configured provider would, and refuses the rest. No server runs.
 
+use corriere::dead_letters::Selection;
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 
@@ -127,7 +128,7 @@ async fn failed_message_is_retried_by_the_clock_and_dead_lettered_under_all_rule
 async fn each_consumer_group_gets_every_message(app: TestApp) {
     let member = |group: &str, sign: i64| {
         let record = move |number: i64, effects: Bean<Effects>| async move { effects.add(sign * number) };
-        let listener = ListenerDef::new(group, record).queue("in").set("idempotent", "true");
+        let listener = ListenerDef::new(group, record).queue("in").set("idempotent.enabled", "true");
         listener.set("consumer_group", group).set("start_position", "earliest")
     };
     let listeners = [member("billing", 1), member("audit", -1)];
@@ -149,7 +150,34 @@ async fn dead_letters_of_each_group_are_found(_: TestApp) {
             [member("a"), member("b"), member("c").set("dead_letter_queue", "{destination}-failed")];
         let app = TestApp::new().provider(provider).listeners(listeners).start().await;
         app.send("in", &7).await;
-        assert_eq!(app.idle().await.dead_letters("in").await.len(), 3, "{provider}");
+        let letters = app.idle().await.dead_letters("in").await;
+        let origins =
+            Vec::from_iter(letters.iter().map(|letter| letter.original_destination().unwrap().to_string()));
+        assert_eq!(origins, ["queue://in"; 3], "{provider}");
+    }
+}
+
+#[jms_listener(queue = "in", ack = "transacted", send_to = "out")]
+async fn refuse_at_first(number: i64, seen: Bean<Effects>) -> Result<i64, ListenerError> {
+    let is_known = seen.0.lock().unwrap().contains(&number);
+    seen.add(number);
+    if is_known { Ok(number) } else { Err(ListenerError::dead_letter("unknown")) }
+}
+
+#[corriere::test]
+async fn dead_letters_can_be_retried_and_discarded_under_all_rules(_: TestApp) {
+    for provider in ["corriere", "activemq", "postgres", "rabbitmq", "nats", "kafka"] {
+        let app = TestApp::new().provider(provider).listeners([refuse_at_first::DEF]);
+        let app = app.bean(Effects::default()).start().await;
+        app.send("in", &1).await;
+        app.send("in", &2).await;
+        let (letters, id) = (app.idle().await.application().dead_letters(), refuse_at_first::DEF.id);
+        assert_eq!(letters.summary(id).await.unwrap().count, 2, "{provider}");
+
+        assert_eq!(letters.retry(id, Selection::all().limit(1)).await.unwrap().handled, 1, "{provider}");
+        assert_eq!(letters.discard(id, Selection::all()).await.unwrap().discarded, 1, "{provider}");
+        assert_eq!(drain::<i64>(&app, "out").await, [1], "{provider}");
+        assert!(app.dead_letters("in").await.is_empty(), "{provider}");
     }
 }
 
