@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{Cursor, SubscriptionKind};
+use corriere_core::provider::{Cursor, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Clock, ConnectionFactory, Destination, RedeliveryOverrides, Selector, SendOptions};
 use corriere_templates::send_middleware::SendChain;
@@ -173,12 +173,14 @@ impl ContainerSettings {
         overrides
     }
 
-    /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic, or the
-    /// queue of a virtual topic.
+    /// Returns whether the listener misses what is published before it first subscribes: it consumes a topic or the
+    /// queue of a virtual topic, or starts at the end of a log.
     #[doc(hidden)]
     #[must_use]
     pub fn is_subscriber(&self) -> bool {
-        self.destination.is_topic() || self.destination.name().starts_with("Consumer.")
+        self.destination.is_topic()
+            || self.destination.name().starts_with("Consumer.")
+            || self.cursor.start == Some(StartPosition::Latest)
     }
 
     /// Returns whether closing a worker's consumer makes its prefetched messages available to other
