@@ -437,11 +437,12 @@ impl Backlog {
         let empty = Self {
             next_sequence: self.next_sequence,
             ..Self::new(self.is_prioritized, self.has_groups, false)
-                .with_unshared_groups(self.groups.is_unshared)
         };
         let mut waiting = replace(self, empty);
         for position in in_flight {
-            if let Some(entry) = waiting.remove(position).expected() {
+            if let Some(mut entry) = waiting.remove(position).expected() {
+                // Its hold on its group has stayed behind, and no later message can follow it any more.
+                entry.group = None;
                 self.entries.insert(position, entry);
             }
         }
