@@ -159,7 +159,7 @@ impl Link {
         match command {
             Command::OpenSubscription(subscribe) => {
                 state.is_volatile |= subscribe.destination.is_topic() && !subscribe.kind.is_durable();
-                self.run.on_subscribed(&subscribe.destination);
+                self.run.on_subscribed(&self.id, subscribe);
             }
             Command::MarkDelivered { subscription, number }
             | Command::CloseSubscription { subscription, last_delivered: number } => {

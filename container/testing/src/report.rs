@@ -103,7 +103,12 @@ fn advice(Fault { case, has_stopped_handler }: &Fault, record: &Record) -> Strin
                 if let [broker] = record.brokers[..] { broker } else { "this broker" }
             );
         }
-        (Action::Acknowledge | Action::Commit, Timing::Before) => {
+        (Action::Commit, Timing::Before) => {
+            "The transaction is rolled back and the handler runs again, even with `idempotent`, which repeats what it does \
+             outside the broker.\n\
+             Make that safe to repeat, or send a message to a listener that does it. For database writes, use an `Inbox`."
+        }
+        (Action::Acknowledge, Timing::Before) => {
             "The broker delivers a message again until it is acknowledged, so a handler can run twice.\n\
              Make its effects safe to repeat, or skip the second run with `idempotent`. For database writes, use an `Inbox`."
         }

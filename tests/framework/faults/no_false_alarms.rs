@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use corriere::dead_letters::Selection;
 use corriere::prelude::*;
 
 use super::{DATABASE, Effects, SEPARATE_TEMPLATE, drain, repeat};
@@ -19,6 +20,7 @@ fn correct_services_of_every_kind_pass_with_faults_100_times() {
         request_from_a_handler,
         retry_waits_for_its_delay,
         last_attempt_ends_in_a_dead_letter,
+        test_retries_a_dead_letter,
         handler_repeats_its_own_send,
         handler_times_out,
         rate_limit_is_not_used_up,
@@ -139,6 +141,24 @@ async fn last_attempt_ends_in_a_dead_letter(app: TestApp) {
     app.advance(secs(10));
     app.settled(send_and_fail::DEF).await.failed().times(2);
     assert_eq!(app.dead_letters("in").await.len(), 1);
+}
+
+#[corriere::test(faults)]
+async fn test_retries_a_dead_letter(app: TestApp) {
+    let refuse_once = async |number: i64, has_failed: Bean<AtomicBool>| {
+        if has_failed.swap(true, Ordering::Relaxed) {
+            Ok(number)
+        } else {
+            Err(ListenerError::dead_letter("no"))
+        }
+    };
+    let listener = ListenerDef::new("refuse_once", refuse_once).queue("in").set("send_to", "out");
+    let app = app.listeners([listener]).bean(AtomicBool::new(false)).start().await;
+    app.send("in", &1).await;
+    app.send("in", &2).await;
+    let letters = app.idle().await.application().dead_letters();
+    assert_eq!(letters.retry("refuse_once", Selection::all()).await.unwrap().handled, 1);
+    assert_eq!(BTreeSet::from_iter(drain::<i64>(&app, "out").await), [1, 2].into());
 }
 
 #[jms_listener(queue = "in")]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use corriere_container::harness;
 use corriere_container::listener::Invocation;
 use corriere_container::listener_container::{DeliveryReport, ListenerRegistry};
+use corriere_core::provider::Subscribe;
 use corriere_core::{Clock, ConnectionId, Destination, MessageId, Session};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -237,10 +238,13 @@ impl Run {
         self.state.lock().calls.iter().rposition(|call| call.owner == CALLER && !call.is_over)
     }
 
-    pub(super) fn on_subscribed(&self, source: &Destination) {
-        let sources = &mut self.state.lock().sources;
-        if !sources.contains(source) {
-            sources.push(source.clone());
+    pub(super) fn on_subscribed(&self, connection: &ConnectionId, subscribe: &Subscribe) {
+        let mut state = self.state.lock();
+        if !state.sources.contains(&subscribe.destination) {
+            state.sources.push(subscribe.destination.clone());
+        }
+        if subscribe.redelivery.as_ref().is_some_and(|redelivery| redelivery.listener.is_some()) {
+            state.listener_connections.insert(connection.clone());
         }
     }
 

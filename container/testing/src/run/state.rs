@@ -85,6 +85,7 @@ pub(super) struct State {
     received: HashSet<(&'static str, MessageId)>,
     /// What the application has consumed from.
     pub(super) sources: Vec<Destination>,
+    pub(super) listener_connections: HashSet<ConnectionId>,
     struck_call: Option<CallId>,
     pub(super) struck_at: Option<Instant>,
     /// The struck call, if the fault ends its connection.
@@ -243,7 +244,11 @@ impl State {
         messages: usize,
         timings: &[Timing],
     ) -> Option<Timing> {
-        let owner = self.calls[id].owner;
+        let Call { owner, ref connection, .. } = self.calls[id];
+        // The call retries a dead letter. Only an operator would repeat that.
+        if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
+            return None;
+        }
         // Counting messages keeps the numbers of later steps the same, however the batches turn out.
         let count = self.counts.entry((owner, action)).or_default();
         let numbers = *count + 1..=*count + messages.max(1) as u64;
