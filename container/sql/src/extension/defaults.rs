@@ -29,10 +29,10 @@ fn add_data_source(draft: &mut Draft<'_>) {
     // A service on another broker may have the variable only for its own tables, and a broker's process for its store.
     let has_transactions =
         draft.listeners.iter().any(|listener| transaction_arguments(listener).next().is_some());
-    if !draft.document.contains(&["data_sources"])
+    if draft.document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
+        && !draft.document.contains(&["data_sources"])
         && !draft.document.contains(&["broker"])
         && (has_transactions || !has_factory(draft))
-        && draft.document.variable("DATABASE_URL").is_some_and(|url| Dialect::from_url(url).is_ok())
     {
         draft.document.set("data_sources.database.url", "${env:DATABASE_URL}");
     }
@@ -47,10 +47,12 @@ fn add_data_source(draft: &mut Draft<'_>) {
 
 /// Puts the queues into the only data source, if that is PostgreSQL and the application names no broker.
 fn add_queues(draft: &mut Draft<'_>) {
+    if draft.is_test {
+        return;
+    }
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let has_broker = has_factory(draft) || draft.document.contains(&["broker"]);
     match only_postgres_source(&configuration) {
-        _ if draft.is_test => {}
         Some(table) if !has_broker => {
             let factory = queue_factory(table).or_else(|error| {
                 draft.problems.push(error);
