@@ -6,7 +6,7 @@ import { h, patch, svg } from "./shared/dom.js";
 import { compact, latency, plural } from "./shared/format.js";
 import { Graph, layout } from "./vendor/dagre/dagre.esm.js";
 
-const [MIN_WIDTH, MAX_WIDTH, PADDING, MARGIN] = [128, 250, 14, 16];
+const [MIN_WIDTH, MAX_WIDTH, PADDING, MARGIN] = [144, 250, 14, 16];
 /** The scale below which the text is too small, so that the diagram scrolls instead. */
 const MIN_SCALE = 0.72;
 const LABEL = { width: 34, height: 16, labelpos: "c" };
@@ -14,7 +14,7 @@ const CAPTIONS = { listener: "Listener", job: "Job", saga: "Saga", queue: "Queue
 const SEVERITY = ["neutral", "success", "warning", "danger"];
 
 const isDestination = ({ kind }) => kind === "queue" || kind === "topic";
-const perSecond = (value) => `${compact(value < 1 ? Math.max(Math.round(value * 10) / 10, 0.1) : value)}/s`;
+const perSecond = (value) => `${compact(Math.max(Math.round(value * 10) / 10, 0.1))}/s`;
 
 const ruler = document.createElement("canvas").getContext("2d");
 

@@ -57,6 +57,8 @@ function dismiss(id) {
 
 /** Shows a task until it has succeeded or the user dismisses it. */
 export function track(task) {
+  // Successes make room, so that a series of small actions does not fill the page.
+  if (!shown.has(task.id)) [...shown.values()].filter(isClean).forEach((it) => shown.delete(it.id));
   shown.set(task.id, task);
   render();
   if (isClean(task)) setTimeout(() => dismiss(task.id), SUCCESS_MILLIS);

@@ -35,7 +35,9 @@ function tiles(listeners, overview) {
   const total = (name) => sum(listeners, (it) => it[name]);
   // Listeners of one queue see the same messages, but each subscription has its own.
   const backlogs = new Map(listeners.map((it) => [it.destination.startsWith("topic:") ? it.id : it.destination, it.backlog]));
-  const deadLetters = overview.dead_letters;
+  // The listeners' counts are as new as the diagram's, but only the overview counts a shared queue once.
+  const added = addAmounts(listeners.map((it) => it.dead_letters));
+  const deadLetters = added && !added.is_shared ? added : overview.dead_letters;
   return [
     tile("Handled", rate(total("handled_per_s")), `${number(total("handled"))} in total`),
     tile("Failed", rate(total("failed_per_s")), `${number(total("failed"))} in total`),
