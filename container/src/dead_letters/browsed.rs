@@ -11,7 +11,7 @@ use corriere_core::{
     AcknowledgeMode, Connection, Consumer, Destination, Error, Message, QueueBrowser, Selector, Session,
     dead_letter,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::error::{Problem, Result};
 use super::model::{Access, CauseGroup, Census, Filter};
@@ -19,7 +19,8 @@ use super::owner::Owner;
 use super::source::{Held, Leftovers, Listing, MAX_PAGE_BYTES, Reader, Source, consumer_options, send_back};
 
 const MAX_COUNTED_LETTERS: u64 = 10_000;
-/// How long a count reads letters, once the first has arrived.
+/// A few letters are all counted, even if the broker is slow.
+const MIN_COUNTED_LETTERS: u64 = 500;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// The default of ActiveMQ's `maxBrowsePageSize`, at which it ends a browser without saying so.
 const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
@@ -43,27 +44,20 @@ impl Source for Browsed {
     async fn census(&self) -> Result<Census> {
         let mut scan = Scan::begin(&self.connection, &self.owner).await?;
         let mut groups = HashMap::<String, CauseGroup>::new();
-        let mut next = scan.next().await?;
-        let (deadline, mut is_complete) = (Instant::now() + MAX_COUNTING_TIME, true);
-        while let Some(letter) = next {
-            if scan.position > MAX_COUNTED_LETTERS {
+        let (deadline, mut bytes, mut is_complete) = (Instant::now() + MAX_COUNTING_TIME, 0, true);
+        while let Some(letter) = scan.next().await? {
+            let has_minimum = scan.position > MIN_COUNTED_LETTERS || bytes >= MAX_PAGE_BYTES;
+            if scan.position > MAX_COUNTED_LETTERS || (has_minimum && Instant::now() >= deadline) {
                 is_complete = false;
                 break;
             }
+            bytes += letter.size();
             if self.owner.owns(&letter) {
                 let entry = groups.entry(dead_letter::cause_group(&letter));
                 let group = entry.or_insert_with_key(|cause| CauseGroup::new(cause.clone(), 0, None));
                 group.count += 1;
                 group.last_failed_at = group.last_failed_at.max(dead_letter::failed_at(&letter));
             }
-            next = match timeout_at(deadline, scan.next()).await {
-                Ok(next) if Instant::now() < deadline => next?,
-                Ok(Ok(None)) => None,
-                Ok(_) | Err(_) => {
-                    is_complete = false;
-                    None
-                }
-            };
         }
         let mut groups = Vec::from_iter(groups.into_values());
         groups.sort_by_cached_key(|group| (Reverse(group.count), group.cause.clone()));
