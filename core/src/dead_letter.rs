@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::destination::{Destination, DestinationError, DestinationKind};
+use crate::destination::{Destination, DestinationKind};
 use crate::message::{DELIVERY_TIME, DUPLICATE_ID, GROUP_FIRST, Message, NativeRecord, REPLACE_KEY, Value};
 use crate::provider::{Cause, ProviderError, SubscriptionKind};
 use crate::schedule::{CRON, DELAY, PERIOD, REPEAT};
@@ -88,14 +88,6 @@ impl Subscriber {
             (CONSUMER_GROUP, self.consumer_group.as_deref()),
         ]
     }
-}
-
-/// Returns the dead-letter queue of `source`, unless a consumer or the broker's configuration names another.
-///
-/// # Errors
-/// Fails if the name would be too long.
-pub fn default_queue(source: &Destination) -> Result<Destination, DestinationError> {
-    Destination::queue(&format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name()))
 }
 
 /// Checks a dead-letter queue that a consumer has named.

@@ -138,7 +138,7 @@ impl OrderedReader {
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()
             && letter.original_destination().is_none()
-            && dead_letter::default_queue(&self.owner.destination).is_ok_and(|queue| queue == self.queue);
+            && self.owner.destination.default_dead_letter_queue().is_ok_and(|queue| queue == self.queue);
         is_from_own_queue || self.owner.owns(letter)
     }
 }

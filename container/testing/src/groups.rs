@@ -47,7 +47,7 @@ impl Groups {
         if source != queue {
             subscribe.destination = source;
             if redelivery.dead_letter_queue.is_none() {
-                redelivery.dead_letter_queue = dead_letter::default_queue(&queue).ok().map(Arc::new);
+                redelivery.dead_letter_queue = queue.default_dead_letter_queue().ok().map(Arc::new);
             }
         }
     }

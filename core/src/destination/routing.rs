@@ -55,6 +55,14 @@ impl Destination {
         })
     }
 
+    /// Returns the queue for this destination's dead letters, unless a consumer or the broker's configuration names another.
+    ///
+    /// # Errors
+    /// Fails if the name would be too long.
+    pub fn default_dead_letter_queue(&self) -> Result<Self, DestinationError> {
+        Self::queue(&format!("DLQ.{}{}", if self.is_topic() { "topic." } else { "" }, self.name()))
+    }
+
     /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite destination.
     #[must_use]
     pub fn is_physical(&self) -> bool {

@@ -106,7 +106,7 @@ pub trait Provider: Debug + Send + Sync {
     /// Returns the queues in which the dead letters of `source` can be, unless its consumer names one. The result is empty
     /// if they are discarded.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        Vec::from_iter(crate::dead_letter::default_queue(source))
+        Vec::from_iter(source.default_dead_letter_queue())
     }
 
     /// Returns the policy to which a consumer of `destination` applies its overrides, as far as the client can know it.

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::Destination;
 use corriere_core::provider::{ConnectOptions, ProviderError};
-use corriere_core::{Destination, dead_letter};
 use corriere_provider_kit::{Subscription, invalid_destination};
 use parking_lot::Mutex;
 use rdkafka::ClientConfig;
@@ -347,7 +347,7 @@ impl Cluster {
         self: &Arc<Self>,
         source: &Destination,
     ) -> Option<ProviderError> {
-        let queue = dead_letter::default_queue(source).ok()?;
+        let queue = source.default_dead_letter_queue().ok()?;
         match self.look_up(queue.name()).await {
             Ok(None) if !self.settings.creates_topics => {
                 Some(invalid_destination(&queue, "the topic is missing, and `kafka.createTopics` is `false`"))

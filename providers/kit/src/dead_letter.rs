@@ -16,7 +16,8 @@ pub(crate) fn build(
 ) -> Result<(Destination, Message), ProviderError> {
     let queue = match cause.dead_letter_queue.as_deref() {
         Some(named) => named.clone(),
-        None => dead_letter::default_queue(source)
+        None => source
+            .default_dead_letter_queue()
             .map_err(|error| invalid_destination(source, &error.to_string()))?,
     };
     let mut letter = dead_letter::build(message, source, cause, failures, Clock::system().now());

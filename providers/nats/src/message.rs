@@ -6,7 +6,6 @@ use std::sync::Arc;
 use async_nats::header::{NATS_MESSAGE_ID, NATS_SCHEDULE, NATS_SCHEDULE_TARGET};
 use async_nats::{HeaderMap, HeaderName, HeaderValue, Subject};
 use bytes::Bytes;
-use corriere_core::dead_letter::default_queue;
 use corriere_core::message::{DUPLICATE_ID, NativeRecord};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::DELAY;
@@ -127,7 +126,7 @@ impl Record {
         let mut record =
             Self::new(&connection.endpoint, connection.unique_id(), destination, letter, headers);
         record.fallback_headers = Some(fallback);
-        if let Some(Ok(queues)) = original.wildcard.as_ref().map(default_queue)
+        if let Some(Ok(queues)) = original.wildcard.as_ref().map(Destination::default_dead_letter_queue)
             && names::covers(queues.name(), destination.name())
         {
             record.wildcard = Some(queues);

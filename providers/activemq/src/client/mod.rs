@@ -71,7 +71,7 @@ use async_trait::async_trait;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Profile, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
-use corriere_core::{Destination, cargo_feature, dead_letter};
+use corriere_core::{Destination, cargo_feature};
 
 use self::address::Address;
 use crate::codec::DEFAULT_MAXIMUM_FRAME_SIZE;
@@ -110,7 +110,7 @@ struct TcpProvider {
 impl Provider for TcpProvider {
     /// The client cannot ask for the broker's configuration, so these are the defaults of Corriere and of ActiveMQ.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
-        [dead_letter::default_queue(source), Destination::queue(SHARED_DLQ)].into_iter().flatten().collect()
+        [source.default_dead_letter_queue(), Destination::queue(SHARED_DLQ)].into_iter().flatten().collect()
     }
 
     /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
