@@ -400,8 +400,14 @@ pub(super) async fn unprocessed_timeout_is_sent_less_and_less_often(url: &str) {
     app.settled(Tally::ALARM_DEF).await.acked().times(4);
 }
 
+/// Queues in PostgreSQL have no wildcards, so the database only holds the saga.
+async fn start_with_wildcard(url: &str) -> RunningTestApp {
+    let app = test_app(url).provider("corriere").set("data_sources.db.outbox_lease", LONG_LEASE);
+    app.listeners([Tally::OPENED, Tally::ADDED.queue("entries.*")]).start().await
+}
+
 pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &str) {
-    let app = start_with(url, [Tally::OPENED, Tally::ADDED.queue("entries.*")]).await;
+    let app = start_with_wildcard(url).await;
     app.send("queue://entries.eu,audit", &entry("a", 10)).await;
     assert_eq!(app.saga_state::<Tally>("a").await, None);
     assert_eq!(count(&app, "corriere_saga_held").await, 1);
@@ -427,7 +433,7 @@ pub(super) async fn early_message_beyond_the_limit_is_dead_lettered(url: &str) {
 }
 
 pub(super) async fn wildcard_method_receives_the_copy_from_each_destination(url: &str) {
-    let app = start_with(url, [Tally::OPENED, Tally::ADDED.queue("entries.*")]).await;
+    let app = start_with_wildcard(url).await;
     app.send(OPENINGS, &entry("a", 1)).await;
     app.idle().await.send("queue://entries.eu,entries.us", &entry("a", 10)).await;
     assert_eq!(totals(&app).await, [1, 11, 21]);
