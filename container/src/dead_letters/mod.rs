@@ -246,9 +246,6 @@ impl RunningService {
     /// Starts the collector if a data source asks for it. Otherwise nothing happens until a handle is used.
     pub(crate) fn start(listeners: ListenerRegistry, beans: &Beans) -> Self {
         let table = beans.all::<dyn LetterTable>().next().map(Bean::into_arc);
-        if beans.all::<dyn LetterTable>().nth(1).is_some() {
-            tracing::warn!("several data sources set `collect_dead_letters`, and only one of them is used");
-        }
         let service = Arc::new(Service::new(listeners, table.clone()));
         if let Some(table) = table {
             let shared = Arc::clone(&service);

@@ -78,6 +78,21 @@ fn outbox_feeds_a_broker_in_memory_only_on_request() {
     }
 }
 
+#[test]
+fn only_one_data_source_collects_dead_letters() {
+    let check = |second: bool| {
+        let config = format!(
+            "broker.persistent = false
+            data_sources.a = {{ url = 'sqlite:unused', collect_dead_letters = true }}
+            data_sources.b = {{ url = 'sqlite:other', collect_dead_letters = {second} }}"
+        );
+        application_builder(&config).check()
+    };
+    check(false).unwrap();
+    let error = check(true).unwrap_err().to_string();
+    assert!(error.contains("only one data source can set `collect_dead_letters`"), "{error}");
+}
+
 #[tokio::test]
 async fn service_on_another_broker_leaves_its_database_alone() {
     let builder = with_database_url("postgres://127.0.0.1:1/shop").url("tcp://127.0.0.1:1");

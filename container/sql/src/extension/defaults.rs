@@ -18,6 +18,19 @@ pub(super) fn add(draft: &mut Draft<'_>) {
     add_data_source(draft);
     if draft.document.contains(&["data_sources"]) {
         add_queues(draft);
+        check_dead_letter_tables(draft);
+    }
+}
+
+/// An application has one collector, so a second table would stay empty.
+fn check_dead_letter_tables(draft: &mut Draft<'_>) {
+    let (configuration, _) = draft.document.read_partial(draft.listener_ids);
+    let collecting = configuration.data_sources.values().filter(|table| table.collect_dead_letters);
+    for table in collecting.skip(1) {
+        draft.problems.push(ConfigError::Invalid {
+            location: table.location.clone(),
+            reason: "only one data source can set `collect_dead_letters`".to_owned(),
+        });
     }
 }
 
