@@ -305,8 +305,10 @@ impl ReceiveLoop<'_> {
         // Letters and new messages take turns.
         let may_continue = !self.container_state.has_changed().unwrap_or(true)
             && self.chain.pause(&shared.settings.clock).is_none();
-        let consumer = self.consumer.as_ref().filter(|_| may_continue).map(|open| &open.consumer);
-        match consumer.and_then(Consumer::try_receive_unacked) {
+        if !may_continue {
+            return State::Deciding;
+        }
+        match self.consumer.as_ref().and_then(|open| open.consumer.try_receive_unacked()) {
             Some(delivery) => self.take(delivery),
             None => State::Deciding,
         }

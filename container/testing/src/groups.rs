@@ -39,7 +39,11 @@ impl Groups {
             Some(known) => known.source.clone(),
             None => {
                 let copy = Destination::queue(&format!("{COPY_PREFIX}{}.{}", rivals.len(), queue.name()));
-                let source = copy.ok().filter(|_| !rivals.is_empty()).unwrap_or_else(|| queue.clone());
+                // The first group reads the queue itself.
+                let source = match copy {
+                    Ok(copy) if !rivals.is_empty() => copy,
+                    _ => queue.clone(),
+                };
                 groups.push(Group { queue: queue.clone(), name, source: source.clone() });
                 source
             }

@@ -158,9 +158,14 @@ impl Cluster {
     fn fatal_error(&self) -> Option<String> {
         self.drop_denied_producers();
         let producers = self.producers.lock();
-        let (_, reason) =
-            producers.values().find_map(|it| it.client().fatal_error().filter(|_| !it.is_denied()))?;
-        Some(reason)
+        for producer in producers.values() {
+            if let Some((_, reason)) = producer.client().fatal_error()
+                && !producer.is_denied()
+            {
+                return Some(reason);
+            }
+        }
+        None
     }
 
     /// Returns the producer of `lane`, and creates it if necessary. Only one task may call this method.

@@ -28,8 +28,8 @@ impl Planner<'_> {
         // to an inherited start with each new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
         let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
-        let group = options.consumer_group.as_ref().filter(|_| applies("consumer_group"));
-        let start = options.start_position.as_ref().filter(|_| applies("start_position"));
+        let group = if applies("consumer_group") { options.consumer_group.as_ref() } else { None };
+        let start = if applies("start_position") { options.start_position.as_ref() } else { None };
         if let Some(group) = group {
             settings.cursor.group = Some(expand(&group.value, listener, &settings.destination).into());
         }
