@@ -196,6 +196,11 @@ impl DataFile for DiskFile {
         platform::read_exact_at(&self.file, buffer, offset)
     }
 
+    #[cfg(target_os = "linux")]
+    fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        platform::read_uncached_at(&self.file, buffer, offset)
+    }
+
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         platform::write_all_at(&self.file, bytes, offset)
     }

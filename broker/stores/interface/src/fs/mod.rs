@@ -125,6 +125,15 @@ pub trait DataFile: Debug + Send + Sync {
     /// Returns [`io::ErrorKind::UnexpectedEof`] if the file is too short, or the underlying I/O error.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
+    /// Like [`DataFile::read_exact_at`], but reads the medium instead of the operating system's cache where that is
+    /// possible. The cache keeps its copy.
+    ///
+    /// # Errors
+    /// See [`DataFile::read_exact_at`].
+    fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+
     /// Writes all of `bytes` at `offset`, extending the file if necessary.
     ///
     /// # Errors
