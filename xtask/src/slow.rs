@@ -15,6 +15,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts",
     "long_workloads_with_repeated_crashes_cover_every_event",
     "many_random_operation_sequences_never_reorder_or_starve_messages",
+    "one_damaged_record_costs_one_record_in_thousands_of_places",
     "random_operation_sequences_cover_every_event",
     "replay_handles_a_flip_of_every_bit_in_the_journal_tail",
     "replay_handles_a_truncation_at_every_byte_of_the_journal_tail",
@@ -84,6 +85,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // A real schema registry.
     "schemas_are_shared_with_confluent_through_a_real_registry",
     // Operations.
+    "scrubber_finds_damage_that_the_page_cache_hides",
     "java_client_logs_in_with_a_certificate_a_token_and_a_directory_password",
     "prometheus_scrapes_the_depth_of_a_stalled_queue",
     "sample_alerts_fire_on_failures_and_are_otherwise_silent",

@@ -11,6 +11,7 @@ mod broker_state;
 mod cluster;
 mod contents;
 mod contract;
+mod damage;
 mod harness;
 mod histories;
 mod journaled;

@@ -312,7 +312,7 @@ async fn dump_and_repair_tools_list_a_topic_message_once_per_subscription() {
         }
         let dest = directory.with_file_name(format!("repaired-{is_checkpoint_lost}"));
         let report = repair(&files, &directory, &dest).unwrap();
-        assert_eq!((report.messages, &*report.lost), (4, &[][..]));
+        assert_eq!((report.messages, report.lost.len()), (4, usize::from(is_checkpoint_lost)), "{report:?}");
         let before = std::mem::replace(&mut env.options.directory, dest);
         let broker = env.start();
         let client = Client::connect(&broker, Some("c")).await;

@@ -36,5 +36,5 @@ pub use attempts::{AttemptsFile, InFlight};
 pub use error::OpenError;
 pub use options::JournalOptions;
 #[doc(hidden)]
-pub use restore::{RestoreError, restore};
+pub use restore::{RestoreError, restore, unpack};
 pub use store::JournalStore;

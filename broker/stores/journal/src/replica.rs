@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::checkpoint::CheckpointPosition;
 use super::directory::Directory;
 pub use super::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
 use super::error::OpenError;
@@ -30,6 +31,7 @@ pub struct Export {
     pub checkpoint: Vec<u8>,
     /// The files in [`JOURNAL_DIRECTORY`] that the checkpoint needs.
     pub files: Vec<ExportedFile>,
+    pub(super) position: CheckpointPosition,
     pub(super) _pin: Arc<()>,
 }
 

@@ -12,7 +12,7 @@ use thiserror::Error;
 use crate::backup::reader::Reader;
 use crate::directory::{CHECKPOINT_PATH, Directory};
 use crate::inspect::InspectError;
-use crate::replacement::Replacement;
+use crate::replacement::{Replacement, store_directories};
 use crate::replica::REPLICATION_DIRECTORY;
 use crate::{JournalOptions, JournalStore, OpenError, inspect};
 
@@ -73,11 +73,31 @@ pub fn restore(files: &Arc<dyn FileSystem>, input: impl Read, root: &Path) -> Re
     }
 }
 
+/// Writes the files of a backup to a new `directory` without verifying them, so that they can be repaired. Returns what
+/// is wrong with the backup as a whole, if anything.
+///
+/// # Errors
+/// Fails if `input` is not a backup in this version's format, or if the files cannot be written.
+pub fn unpack(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io::Result<Option<io::Error>> {
+    let reader = Reader::new(input)?;
+    for path in store_directories(directory) {
+        files.create_directory(&path)?;
+    }
+    match extract(files, reader, directory) {
+        Ok(_) => Ok(None),
+        // A flipped bit can give a file the name of another.
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::AlreadyExists) => {
+            Ok(Some(error))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Builds the verified copy, and returns the number of its messages.
 fn stage(files: &Arc<dyn FileSystem>, input: impl Read, replacement: &Replacement<'_>) -> io::Result<u64> {
     replacement.prepare()?;
     replacement.check_renames()?;
-    let options = extract(&**files, input, &replacement.incoming())?;
+    let options = extract(&**files, Reader::new(input)?, &replacement.incoming())?;
     // The checksum does not protect against a forged checkpoint, on which its parser may panic.
     let verified = catch_panic_sync(|| {
         recover(files, &options)?;
@@ -88,8 +108,8 @@ fn stage(files: &Arc<dyn FileSystem>, input: impl Read, replacement: &Replacemen
 }
 
 /// Durably writes the backup's files, and returns the options with which to open them.
-fn extract(files: &dyn FileSystem, input: impl Read, directory: &Path) -> io::Result<JournalOptions> {
-    let (mut reader, mut has_checkpoint) = (Reader::new(input)?, false);
+fn extract(files: &dyn FileSystem, mut reader: Reader<impl Read>, directory: &Path) -> io::Result<JournalOptions> {
+    let mut has_checkpoint = false;
     let mut options = JournalOptions { max_file_length: 0, ..JournalOptions::new(directory) };
     while let Some(entry) = reader.next_entry()? {
         let file = files.open(&directory.join(&entry.path), OpenMode::CreateNew)?;

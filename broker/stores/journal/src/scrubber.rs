@@ -3,30 +3,37 @@
 //! A pass verifies the messages, the index pages and the checkpoint. It pins no file, so a record can be consumed or
 //! relocated, and its segment reused, while it is read. A failed read therefore counts only if the index still refers
 //! to that location afterwards. It must also fail twice, because an I/O error can be transient.
+//!
+//! Reads bypass the operating system's cache, which would hide a fault of the medium until the next reboot. They do not
+//! evict it either, because it may hold the last good copy.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_store::fs::{DataFile, OpenMode};
+use corriere_store::fs::OpenMode;
 use corriere_store::{ScrubStatus, StoreError, StoredId};
 use parking_lot::{Condvar, Mutex};
 
-use crate::checkpoint::Scratch;
+use crate::checkpoint::{CheckpointError, Scratch};
 use crate::checkpoint::checkpointer::Checkpointer;
 use crate::directory::Directory;
 use crate::format::lsn::Lsn;
-use crate::format::record::record_at;
-use crate::index::reader::{ReadError, decode};
+use crate::format::record::{StoredMessage, record_at};
+use crate::index::reader::ReadError;
 use crate::index::shared::SharedIndex;
 use crate::index::{PageKey, Reference};
 use crate::options::JournalOptions;
-use crate::segments::{Segment, Segments};
+use crate::segments::Segments;
 use crate::status::Status;
 
 const MAX_BYTES_PER_SECOND: u64 = 8 << 20;
-/// The least that one read counts as, which bounds the number of system calls for small messages.
-const MIN_READ_BYTES: u64 = 1 << 10;
+/// The least that one read counts as, which bounds the number of disk operations.
+const MIN_READ_BYTES: u64 = 16 << 10;
+/// The least that one message counts as, which bounds the work for small messages.
+const MIN_MESSAGE_BYTES: u64 = 1 << 10;
+/// The most records that are fetched with one read.
+const RECORDS_PER_READ: usize = 64;
 /// The amount that is read between two pauses.
 const BURST_BYTES: u64 = 256 << 10;
 /// The pause after a pass, as a multiple of its duration. A large backlog would otherwise be read without a break.
@@ -97,7 +104,7 @@ impl Scrubber {
 
     /// Makes one pass.
     pub(crate) fn scrub(&self, checkpointer: &Mutex<Checkpointer>) -> Result<(), Interrupted> {
-        let mut pass = Pass { scrubber: self, found: ScrubStatus::default(), burst_bytes: 0, open: None };
+        let mut pass = Pass { scrubber: self, found: ScrubStatus::default(), burst_bytes: 0 };
         pass.verify_resident()?;
         let keys: Vec<_> = self.index.lock_current().index.pages().map(|(key, _)| key).collect();
         for key in keys {
@@ -135,8 +142,6 @@ struct Pass<'a> {
     found: ScrubStatus,
     /// The amount that has been read since the last pause.
     burst_bytes: u64,
-    /// The segment that was read last. The journal's own handles would hide that a file was deleted or replaced.
-    open: Option<(Lsn, Arc<dyn DataFile>)>,
 }
 
 impl Pass<'_> {
@@ -157,10 +162,13 @@ impl Pass<'_> {
         let Scrubber { index: shared, segments, .. } = self.scrubber;
         let Some(page) = shared.lock_current().index.page(key) else { return Ok(()) };
         self.pace(page.length.into())?;
-        let mut read = page.read_uncached(key, segments);
+        let read_page = |pass: &Self| {
+            pass.read_record(page.lsn, page.length).and_then(|_| page.read_entries(key, segments))
+        };
+        let mut read = read_page(self);
         if read.is_err() {
             self.prepare_retry()?;
-            read = page.read_uncached(key, segments);
+            read = read_page(self);
         }
         match read {
             Ok(entries) => self.verify_messages(&entries),
@@ -176,20 +184,36 @@ impl Pass<'_> {
 
     fn verify_messages(&mut self, entries: &[(StoredId, Reference)]) -> Result<(), Interrupted> {
         // The recipients of one record have consecutive ids.
-        for recipients in entries.chunk_by(|(_, left), (_, right)| left.lsn == right.lsn) {
-            let (first, reference) = &recipients[0];
-            self.pace(reference.large.map_or(reference.length.into(), |_| reference.size))?;
-            if self.read_message(*first, reference).is_ok()
-                || !recipients.iter().any(|(stored, reference)| self.is_current(*stored, reference))
-            {
-                continue;
+        let records: Vec<_> = entries.chunk_by(|(_, left), (_, right)| left.lsn == right.lsn).collect();
+        let runs = records.chunk_by(|left, right| are_near(&left[0].1, &right[0].1));
+        for run in runs.flat_map(|run| run.chunks(RECORDS_PER_READ)) {
+            let (first, last) = (&run[0][0].1, &run[run.len() - 1][0].1);
+            let length = last.lsn.0 - first.lsn.0 + u64::from(last.length);
+            self.pace(first.large.map_or(length, |large| large.length).max(run.len() as u64 * MIN_MESSAGE_BYTES))?;
+            let is_intact = run.len() > 1
+                && self.read_journal(first.lsn, length).is_ok_and(|bytes| {
+                    let mut lsns = run.iter().map(|recipients| recipients[0].1.lsn);
+                    lsns.all(|lsn| record_at(&bytes[(lsn.0 - first.lsn.0) as usize..], lsn).is_ok())
+                });
+            if !is_intact {
+                run.iter().try_for_each(|recipients| self.verify_record(recipients))?;
             }
-            self.prepare_retry()?;
-            let Err(error) = self.read_message(*first, reference) else { continue };
-            for (stored, reference) in recipients {
-                if self.is_current(*stored, reference) {
-                    self.report(&error, reference.queue, 1)?;
-                }
+        }
+        Ok(())
+    }
+
+    fn verify_record(&mut self, recipients: &[(StoredId, Reference)]) -> Result<(), Interrupted> {
+        let (_, reference) = &recipients[0];
+        if self.read_message(reference).is_ok()
+            || !recipients.iter().any(|(stored, reference)| self.is_current(*stored, reference))
+        {
+            return Ok(());
+        }
+        self.prepare_retry()?;
+        let Err(error) = self.read_message(reference) else { return Ok(()) };
+        for (stored, reference) in recipients {
+            if self.is_current(*stored, reference) {
+                self.report(&error, reference.queue, 1)?;
             }
         }
         Ok(())
@@ -200,37 +224,50 @@ impl Pass<'_> {
         matches!(current, Ok(Some(current)) if current.lsn == reference.lsn)
     }
 
-    /// Closes the segment, and lets a transient error pass. A pass that has found damage does not wait again.
-    fn prepare_retry(&mut self) -> Result<(), Interrupted> {
-        self.open = None;
+    /// Lets a transient error pass. A pass that has found damage does not wait again.
+    fn prepare_retry(&self) -> Result<(), Interrupted> {
         if self.found.damage.is_none() {
             self.scrubber.pause(RETRY_PAUSE)?;
         }
         Ok(())
     }
 
-    fn read_message(&mut self, stored: StoredId, reference: &Reference) -> Result<(), StoreError> {
-        let segments = &self.scrubber.segments;
-        let located = segments.locate(reference.lsn);
-        let segment = located.map_err(|path| ReadError::from("file is missing").at(&path, 0))?;
-        let read = self.read_record(&segment, reference);
-        read.map_err(|error| error.at(&segment.path, reference.lsn.0 - segment.base.0))?;
-        if reference.large.is_some() {
-            decode(segments, stored, reference)?;
-        }
-        Ok(())
+    fn read_message(&self, reference: &Reference) -> Result<(), StoreError> {
+        let record = self.read_record(reference.lsn, reference.length)?;
+        let Some(large) = reference.large else { return Ok(()) };
+        let path = self.scrubber.segments.large_path(large.id);
+        let message = StoredMessage::read(&record.into())
+            .map_err(ReadError::from)
+            .and_then(|record| record.message(|_, length| self.read_file(&path, 0, length)));
+        message.map(drop).map_err(|error| error.at(&path, 0))
     }
 
-    fn read_record(&mut self, segment: &Segment, reference: &Reference) -> Result<(), ReadError> {
-        let file = match self.open.take() {
-            Some((base, file)) if base == segment.base => file,
-            _ => self.scrubber.segments.file_system().open(&segment.path, OpenMode::ReadOnly)?,
-        };
-        let mut bytes = vec![0; reference.length as usize];
-        file.read_exact_at(&mut bytes, reference.lsn.0 - segment.base.0)?;
-        self.open = Some((segment.base, file));
-        record_at(&bytes, reference.lsn)?;
-        Ok(())
+    fn read_record(&self, lsn: Lsn, length: u32) -> Result<Vec<u8>, StoreError> {
+        let bytes = self.read_journal(lsn, length.into())?;
+        let (path, offset) = self.locate(lsn)?;
+        record_at(&bytes, lsn).map_err(|error| ReadError::from(error).at(&path, offset))?;
+        Ok(bytes)
+    }
+
+    fn read_journal(&self, lsn: Lsn, length: u64) -> Result<Vec<u8>, StoreError> {
+        let (path, offset) = self.locate(lsn)?;
+        self.read_file(&path, offset, length).map_err(|error| error.at(&path, offset))
+    }
+
+    /// Returns the file and the offset of `lsn`.
+    fn locate(&self, lsn: Lsn) -> Result<(PathBuf, u64), StoreError> {
+        match self.scrubber.segments.locate(lsn) {
+            Ok(segment) => Ok((segment.path, lsn.0 - segment.base.0)),
+            Err(path) => Err(ReadError::from("file is missing").at(&path, 0)),
+        }
+    }
+
+    /// Opens the file anew, because the journal's own handles would hide that it was deleted or replaced.
+    fn read_file(&self, path: &Path, offset: u64, length: u64) -> Result<Vec<u8>, ReadError> {
+        let file = self.scrubber.segments.file_system().open(path, OpenMode::ReadOnly)?;
+        let mut bytes = vec![0; length as usize];
+        file.read_uncached_at(&mut bytes, offset)?;
+        Ok(bytes)
     }
 
     fn verify_checkpoint(&mut self, checkpointer: &Mutex<Checkpointer>) -> Result<(), Interrupted> {
@@ -255,16 +292,14 @@ impl Pass<'_> {
             if checkpointer.checkpoint.has_unwritten() {
                 return Ok(None);
             }
-            (checkpointer.checkpoint.contents(), checkpointer.position)
+            (checkpointer.checkpoint.uncached_contents(), checkpointer.position)
         };
         let bytes = contents.as_ref().map_or(0, Vec::len);
-        let reason = match contents.map_err(Into::into).and_then(Scratch::verify) {
-            Ok(position) if position == expected => return self.pace(bytes as u64).map(|()| None),
-            // redb falls back to the previous transaction if the last one is corrupt.
-            Ok(_) => "the last checkpoint is unreadable".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        Ok(Some(reason))
+        let contents = contents.map_err(CheckpointError::from);
+        match contents.and_then(|contents| Scratch::verify(contents, expected)).map(drop) {
+            Ok(()) => self.pace(bytes as u64).map(|()| None),
+            Err(error) => Ok(Some(error.to_string())),
+        }
     }
 
     /// Records that `count` messages of the queue or subscription with the number `owner` cannot be read.
@@ -290,9 +325,13 @@ impl Pass<'_> {
         if self.burst_bytes < BURST_BYTES {
             return Ok(());
         }
-        // An open handle would keep the space of a deleted segment.
-        self.open = None;
         let bytes = std::mem::take(&mut self.burst_bytes);
         self.scrubber.pause(Duration::from_secs_f64(bytes as f64 / MAX_BYTES_PER_SECOND as f64))
     }
+}
+
+/// Returns whether `right` follows so closely on `left` that one read should fetch both.
+fn are_near(left: &Reference, right: &Reference) -> bool {
+    let is_ahead = right.lsn.0.checked_sub(left.lsn.0).is_some_and(|distance| distance <= MIN_READ_BYTES);
+    is_ahead && left.large.is_none() && right.large.is_none()
 }

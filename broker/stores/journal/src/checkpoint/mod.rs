@@ -7,7 +7,10 @@ mod backend;
 pub(super) mod checkpointer;
 mod error;
 mod extent;
+mod raw;
+mod remains;
 pub(super) mod reserve;
+mod rows;
 mod scratch;
 mod tables;
 #[cfg(test)]
@@ -22,10 +25,12 @@ use std::sync::atomic::AtomicBool;
 use redb::{Database, DatabaseError, ReadableDatabase, StorageBackend, StorageError};
 
 pub(crate) use self::extent::Extent;
+pub(crate) use self::remains::Remains;
 pub(crate) use self::scratch::Scratch;
 pub(crate) use super::error::CheckpointError;
 
-use corriere_store::fs::{FileSystem, Lock, OpenMode};
+use corriere_core::panic::catch_panic_sync;
+use corriere_store::fs::{DataFile, FileSystem, Lock, OpenMode};
 
 use self::backend::Backend;
 use self::error::{io_error, is_corruption, unreadable};
@@ -80,8 +85,7 @@ impl Checkpoint {
     ) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
         make_durable(&**files, path)?;
         let (extent, lock) = open_extent(&**files, path, crashed, OpenMode::Existing)?;
-        let database = open_database(Backend(Arc::clone(&extent)), OpenMode::Existing)?;
-        let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
+        let (database, snapshot, position) = open_and_read(Backend(Arc::clone(&extent)))?;
         Ok((Self::new(files, path, extent, database, lock), snapshot, position))
     }
 
@@ -150,7 +154,7 @@ impl Checkpoint {
     /// Returns the underlying I/O error. Committed data is not affected.
     pub(crate) fn release_freed_pages(&mut self) -> io::Result<()> {
         let released = take_or_reopen(&mut self.database, &self.extent).and_then(|database| {
-            let transaction = database.begin_write().map_err(|error| io_error(error.into()))?;
+            let transaction = tables::begin_write(&database).map_err(io_error)?;
             transaction.commit().map_err(|error| io_error(error.into()))?;
             // The commit may have shrunk the database. The next write reopens it at its full length.
             database.close().map_err(|error| io_error(error.into()))
@@ -222,11 +226,20 @@ impl Checkpoint {
     /// # Errors
     /// Fails if the last write failed, or returns the underlying I/O error.
     pub(crate) fn contents(&self) -> io::Result<Vec<u8>> {
+        self.copy(|file, bytes| file.read_exact_at(bytes, 0))
+    }
+
+    /// Like [`Checkpoint::contents`], but bypasses the operating system's cache.
+    pub(crate) fn uncached_contents(&self) -> io::Result<Vec<u8>> {
+        self.copy(|file, bytes| file.read_uncached_at(bytes, 0))
+    }
+
+    fn copy(&self, read: impl FnOnce(&dyn DataFile, &mut [u8]) -> io::Result<()>) -> io::Result<Vec<u8>> {
         if self.has_unwritten() {
             return Err(io::Error::other("the last write failed"));
         }
         let mut bytes = vec![0; self.extent.logical_len() as usize];
-        self.extent.read(0, &mut bytes).map(|()| bytes)
+        read(&**self.extent.file(), &mut bytes).map(|()| bytes)
     }
 
     pub(crate) fn has_unwritten(&self) -> bool {
@@ -285,6 +298,19 @@ fn open_extent(
     })?;
     let lock = Arc::clone(&file).try_lock()?;
     Ok((Arc::new(Extent::new(file, Arc::clone(crashed))?), lock))
+}
+
+/// Opens an existing database, and reads and verifies its contents.
+fn open_and_read(
+    backend: impl StorageBackend,
+) -> Result<(Database, Snapshot, CheckpointPosition), CheckpointError> {
+    // redb panics on some damage to its own structure.
+    let read = catch_panic_sync(|| -> Result<_, CheckpointError> {
+        let database = open_database(backend, OpenMode::Existing)?;
+        let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
+        Ok((database, snapshot, position))
+    });
+    read.map_err(CheckpointError::Unreadable)?
 }
 
 fn open_database(backend: impl StorageBackend, mode: OpenMode) -> Result<Database, CheckpointError> {

@@ -43,7 +43,7 @@ struct State {
 }
 
 /// The fixed space overhead of the checkpoint file, in bytes.
-const BASE_BYTES: u64 = 168 << 10;
+const BASE_BYTES: u64 = 172 << 10;
 
 /// Minimum growth step, so that the file is not extended for every message.
 const MIN_GROWTH_BYTES: u64 = 64 << 10;

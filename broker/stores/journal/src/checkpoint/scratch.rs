@@ -5,7 +5,7 @@ use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, StorageBackend};
 
 use super::error::unreadable;
-use super::{CheckpointError, CheckpointPosition, extent, open_database, tables};
+use super::{CheckpointError, CheckpointPosition, extent, open_and_read, open_database, tables};
 use crate::index::{Changes, Snapshot};
 
 #[derive(Debug)]
@@ -28,18 +28,21 @@ impl Scratch {
         Self::open(copy)
     }
 
-    /// Verifies every page in the `contents` of a checkpoint file, and returns its position.
-    pub(crate) fn verify(contents: Vec<u8>) -> Result<CheckpointPosition, CheckpointError> {
+    /// Verifies the `contents` of a checkpoint file that was last written at `expected`, and returns its rows.
+    pub(crate) fn verify(contents: Vec<u8>, expected: CheckpointPosition) -> Result<Snapshot, CheckpointError> {
         let copy = InMemoryBackend::new();
         copy.set_len(contents.len() as u64)?;
         copy.write(0, &contents)?;
         drop(contents);
-        Self::open(copy).map(|(_, _, position)| position)
+        let (_, snapshot, position) = Self::open(copy)?;
+        if position != expected {
+            return Err(CheckpointError::Unreadable("the file has an earlier checkpoint".to_owned()));
+        }
+        Ok(snapshot)
     }
 
     fn open(copy: InMemoryBackend) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
-        let database = open_database(copy, OpenMode::Existing)?;
-        let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
+        let (database, snapshot, position) = open_and_read(copy)?;
         Ok((Self(database), snapshot, position))
     }
 

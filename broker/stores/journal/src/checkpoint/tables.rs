@@ -1,29 +1,32 @@
 //! Reading and writing the checkpoint's tables.
 
+use std::sync::Arc;
+
+use corriere_store::codec::fields::{DecodeError, FieldReader, put_u64};
 use corriere_store::{Sequences, StoredId};
 use redb::{
-    Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table,
-    TableDefinition, TableError, WriteTransaction,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition,
+    WriteTransaction,
 };
 
 use super::error::unreadable;
+use super::rows::{Digests, Table, stored_checksum};
 use super::{CheckpointError, CheckpointPosition, values};
 use crate::format::CHECKPOINT_VERSION;
-use crate::format::lsn::Lsn;
 use crate::format::record::{put_fact_value, read_fact_value};
-use crate::index::{
-    Changes, Counters, Operation, Producer, Snapshot, TransactionChange, TransactionSnapshot,
-};
+use crate::index::{Changes, Counters, Owner, Producer, Snapshot, TransactionChange, TransactionSnapshot};
 
+/// Holds only the version, in the way that every version does.
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-const REFERENCES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("references");
-const PAGES: TableDefinition<'_, (u32, u64), &[u8]> = TableDefinition::new("pages");
-const QUEUES: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("queues");
-pub(super) const SUBSCRIPTIONS: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("subscriptions");
-const PRODUCERS: TableDefinition<'_, &str, (u64, &[u8])> = TableDefinition::new("producers");
-const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
-const TRANSACTIONS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("transactions");
-const OPERATIONS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("operations");
+const POSITION_KEY: &[u8] = b"position";
+
+/// Begins a transaction that commits in two phases. Otherwise redb would take damage in the last commit for a torn
+/// write, and silently return to the previous one, whose segments may have been reclaimed.
+pub(super) fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_two_phase_commit(true);
+    Ok(transaction)
+}
 
 /// Writes the index changes, the ID counters and the journal position to the checkpoint in one redb
 /// transaction.
@@ -33,25 +36,21 @@ pub(super) fn write(
     counters: Counters,
     position: CheckpointPosition,
 ) -> Result<(), redb::Error> {
-    let transaction = database.begin_write()?;
-    for (changes, _) in unwritten {
-        write_changes(&transaction, changes)?;
-    }
+    let transaction = begin_write(database)?;
     {
-        let mut meta = transaction.open_table(META)?;
-        for (name, value) in [
-            ("version", CHECKPOINT_VERSION),
-            ("epoch", position.epoch),
-            ("tail", position.tail.0),
-            ("durable", position.durable.0),
-            ("segment_bytes", position.segment_bytes),
-            ("last_id", counters.last_id.0),
-            ("transaction", counters.transaction),
-            ("prepared", counters.prepared),
-            ("queues", counters.queues),
-        ] {
-            meta.insert(name, value)?;
+        let mut positions = transaction.open_table(Table::Position.definition())?;
+        // Damaged digests are carried over, so the next reader reports them.
+        let previous = positions.get(POSITION_KEY)?.map(|row| values::digests(row.value()));
+        if previous.is_none() {
+            transaction.open_table(META)?.insert("version", CHECKPOINT_VERSION)?;
         }
+        let mut writer = Writer::open(&transaction, previous.unwrap_or_default())?;
+        for (changes, _) in unwritten {
+            writer.write_changes(changes)?;
+        }
+        let mut row = values::encode_position(&writer.digests, position, counters);
+        Table::Position.seal(POSITION_KEY, &mut row);
+        positions.insert(POSITION_KEY, &*row)?;
     }
     transaction.commit()?;
     Ok(())
@@ -59,202 +58,209 @@ pub(super) fn write(
 
 /// Counts the B-tree pages of the `references` table. Scans the whole table.
 pub(super) fn reference_pages(database: &Database) -> Result<u64, redb::Error> {
-    let stats = database.begin_read()?.open_table(REFERENCES)?.stats()?;
+    let stats = database.begin_read()?.open_table(Table::References.definition())?.stats()?;
     Ok(stats.leaf_pages() + stats.branch_pages())
 }
 
-fn write_changes(transaction: &WriteTransaction, changes: &Changes) -> Result<(), redb::Error> {
-    let mut bytes = Vec::new();
-    let mut references = transaction.open_table(REFERENCES)?;
-    for (stored, reference) in &changes.references {
-        match reference {
-            Some(reference) => {
-                values::put_padded_reference(&mut bytes, *stored, reference);
-                references.insert(stored.0, &*bytes)?;
-            }
-            None => drop(references.remove(stored.0)?),
+/// Changes rows, and keeps their checksums and the digests up to date.
+struct Writer<'a> {
+    tables: Vec<redb::Table<'a, &'static [u8], &'static [u8]>>,
+    digests: Digests,
+    buffer: Vec<u8>,
+}
+
+impl<'a> Writer<'a> {
+    fn open(transaction: &'a WriteTransaction, digests: Digests) -> Result<Self, redb::Error> {
+        let mut tables = Vec::new();
+        for table in Table::CONTENTS {
+            tables.push(transaction.open_table(table.definition())?);
         }
-        bytes.clear();
+        Ok(Self { tables, digests, buffer: Vec::new() })
     }
-    if !changes.pages.is_empty() {
-        let mut pages = transaction.open_table(PAGES)?;
-        for (key, page) in &changes.pages {
-            match page {
-                Some(page) => drop(pages.insert(key, &*values::encode_page(page))?),
-                None => drop(pages.remove(key)?),
-            }
+
+    fn put(&mut self, table: Table, key: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), redb::Error> {
+        self.buffer.clear();
+        encode(&mut self.buffer);
+        let checksum = table.seal(key, &mut self.buffer);
+        let replaced = self.tables[table as usize].insert(key, &*self.buffer)?;
+        self.digests[table as usize] ^= checksum ^ replaced.map_or(0, |row| stored_checksum(row.value()));
+        Ok(())
+    }
+
+    fn remove(&mut self, table: Table, key: &[u8]) -> Result<(), redb::Error> {
+        let removed = self.tables[table as usize].remove(key)?;
+        self.digests[table as usize] ^= removed.map_or(0, |row| stored_checksum(row.value()));
+        Ok(())
+    }
+
+    /// Writes the row, or removes it if there is no `value`.
+    fn set<T>(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        value: Option<&T>,
+        encode: impl FnOnce(&mut Vec<u8>, &T),
+    ) -> Result<(), redb::Error> {
+        match value {
+            Some(value) => self.put(table, key, |out| encode(out, value)),
+            None => self.remove(table, key),
         }
     }
-    let mut queues = transaction.open_table(QUEUES)?;
-    let mut subscriptions = transaction.open_table(SUBSCRIPTIONS)?;
-    for (number, owner, stats) in &changes.queues {
-        let table =
-            if values::put_owner(&mut bytes, owner, stats) { &mut subscriptions } else { &mut queues };
-        table.insert(number, &*bytes)?;
-        bytes.clear();
-    }
-    for number in &changes.removed_queues {
-        queues.remove(number)?;
-        subscriptions.remove(number)?;
-    }
-    let mut producers = transaction.open_table(PRODUCERS)?;
-    for (name, producer) in &changes.producers {
-        match producer {
-            Some(Producer { sequences, last_used }) => {
-                let mut bytes = Vec::new();
-                sequences.encode(&mut bytes);
-                drop(producers.insert(&**name, (*last_used, &bytes[..]))?);
-            }
-            None => drop(producers.remove(&**name)?),
+
+    fn write_changes(&mut self, changes: &Changes) -> Result<(), redb::Error> {
+        for (stored, reference) in &changes.references {
+            self.set(Table::References, &stored.0.to_be_bytes(), reference.as_ref(), |out, reference| {
+                values::put_padded_reference(out, *stored, reference);
+            })?;
         }
-    }
-    if !changes.facts.is_empty() {
-        let mut facts = transaction.open_table(FACTS)?;
+        for ((queue, first), page) in &changes.pages {
+            let key = [&queue.to_be_bytes()[..], &first.to_be_bytes()[..]].concat();
+            self.set(Table::Pages, &key, page.as_ref(), |out, page| out.extend(values::encode_page(page)))?;
+        }
+        for (number, owner, state) in &changes.queues {
+            let table = match owner {
+                Owner::Queue(_) => Table::Queues,
+                Owner::Subscription { .. } => Table::Subscriptions,
+            };
+            self.put(table, &number.to_be_bytes(), |out| values::put_owner(out, owner, state))?;
+        }
+        for number in &changes.removed_queues {
+            self.remove(Table::Queues, &number.to_be_bytes())?;
+            self.remove(Table::Subscriptions, &number.to_be_bytes())?;
+        }
+        for (name, producer) in &changes.producers {
+            self.set(Table::Producers, name.as_bytes(), producer.as_ref(), |out, producer| {
+                put_u64(out, producer.last_used);
+                producer.sequences.encode(out);
+            })?;
+        }
         for (key, fact) in &changes.facts {
-            match fact {
-                Some(fact) => {
-                    put_fact_value(&mut bytes, fact);
-                    facts.insert(&**key, &*bytes)?;
+            self.set(Table::Facts, key.as_bytes(), fact.as_ref(), put_fact_value)?;
+        }
+        changes.transactions.iter().try_for_each(|change| self.write_transaction(change))
+    }
+
+    fn write_transaction(&mut self, change: &TransactionChange) -> Result<(), redb::Error> {
+        let key = |number: u64, position: u64| [number.to_be_bytes(), position.to_be_bytes()];
+        match change {
+            TransactionChange::Open { number, id, prepared, from, operations } => {
+                self.put(Table::Transactions, &number.to_be_bytes(), |out| {
+                    values::put_transaction(out, id, *prepared);
+                })?;
+                for (position, operation) in (*from as u64..).zip(operations) {
+                    self.put(Table::Operations, key(*number, position).as_flattened(), |out| {
+                        values::put_operation(out, operation);
+                    })?;
                 }
-                None => drop(facts.remove(&**key)?),
             }
-            bytes.clear();
+            TransactionChange::Ended { number, operations: count } => {
+                self.remove(Table::Transactions, &number.to_be_bytes())?;
+                for position in 0..*count as u64 {
+                    self.remove(Table::Operations, key(*number, position).as_flattened())?;
+                }
+            }
         }
+        Ok(())
     }
-    let mut transactions = transaction.open_table(TRANSACTIONS)?;
-    let mut operations = transaction.open_table(OPERATIONS)?;
-    for change in &changes.transactions {
-        write_transaction(&mut transactions, &mut operations, change)?;
-    }
-    Ok(())
 }
 
-fn write_transaction(
-    transactions: &mut Table<'_, u64, &[u8]>,
-    operations: &mut Table<'_, (u64, u64), &[u8]>,
-    change: &TransactionChange,
-) -> Result<(), redb::Error> {
-    let mut bytes = Vec::new();
-    match change {
-        TransactionChange::Open { number, id, prepared, from, operations: added } => {
-            values::put_transaction(&mut bytes, id, *prepared);
-            transactions.insert(number, &*bytes)?;
-            for (position, operation) in (*from as u64..).zip(added) {
-                bytes.clear();
-                values::put_operation(&mut bytes, operation);
-                operations.insert((*number, position), &*bytes)?;
-            }
-        }
-        TransactionChange::Ended { number, operations: count } => {
-            transactions.remove(number)?;
-            for position in 0..*count as u64 {
-                operations.remove((*number, position))?;
-            }
-        }
-    }
-    Ok(())
-}
-
+/// Reads and verifies every row.
 pub(super) fn read(transaction: &ReadTransaction) -> Result<(Snapshot, CheckpointPosition), CheckpointError> {
-    let meta = transaction.open_table(META).map_err(unreadable)?;
-    let get = |name: &str| -> Result<u64, CheckpointError> {
-        let value = meta.get(name).map_err(unreadable)?;
-        value
-            .map(|value| value.value())
-            .ok_or_else(|| CheckpointError::Unreadable(format!("missing metadata key `{name}`")))
-    };
     // Check the version first, because it determines how to read everything else.
-    let version = get("version")?;
-    if version < CHECKPOINT_VERSION {
-        return Err(CheckpointError::OlderFormat);
+    let meta = transaction.open_table(META).map_err(unreadable)?;
+    match meta.get("version").map_err(unreadable)?.map(|version| version.value()) {
+        Some(CHECKPOINT_VERSION) => {}
+        Some(found) if found > CHECKPOINT_VERSION => return Err(CheckpointError::NewerFormat { found }),
+        Some(_) => return Err(CheckpointError::OlderFormat),
+        None => return Err(CheckpointError::Unreadable("the version is missing".to_owned())),
     }
-    if version > CHECKPOINT_VERSION {
-        return Err(CheckpointError::NewerFormat { found: version });
-    }
-    let position = CheckpointPosition {
-        epoch: get("epoch")?,
-        tail: Lsn(get("tail")?),
-        durable: Lsn(get("durable")?),
-        segment_bytes: meta.get("segment_bytes").map_err(unreadable)?.map_or(0, |it| it.value()),
-    };
-    let counters = Counters {
-        last_id: StoredId(get("last_id")?),
-        transaction: get("transaction")?,
-        prepared: get("prepared")?,
-        queues: get("queues")?,
-    };
+    let mut found = None;
+    for_each_row(transaction, Table::Position, |_, value| {
+        found = Some(values::position(value)?);
+        Ok(())
+    })?;
+    let (digests, position, counters) = found.ok_or_else(|| damaged(Table::Position, "the row is missing"))?;
     let mut snapshot = Snapshot { counters, ..Snapshot::default() };
-    for_each_row(transaction, QUEUES, |number, bytes| {
-        let (owner, stats) = values::queue(bytes)?;
-        snapshot.queues.push((number, owner, stats));
-        Ok(())
-    })?;
-    for_each_row(transaction, SUBSCRIPTIONS, |number, bytes| {
-        let (owner, stats) = values::subscription(bytes)?;
-        snapshot.queues.push((number, owner, stats));
-        Ok(())
-    })?;
-    snapshot.queues.sort_unstable_by_key(|(number, ..)| *number);
-    for_each_row(transaction, REFERENCES, |stored, bytes| {
-        let stored = StoredId(stored);
-        let reference = values::padded_reference(stored, bytes)?;
-        if snapshot.queues.binary_search_by_key(&reference.queue, |(number, ..)| *number).is_err() {
-            return Err("message refers to an unknown queue");
+    for (table, expected) in Table::CONTENTS.into_iter().zip(digests) {
+        let digest = for_each_row(transaction, table, |key, value| add_row(&mut snapshot, table, key, value))?;
+        if digest != expected {
+            return Err(damaged(table, "a row is missing or outdated"));
         }
-        snapshot.references.push((stored, reference));
-        Ok(())
-    })?;
-    for_each_row(transaction, PAGES, |key, bytes| {
-        snapshot.pages.push((key, values::page(bytes)?));
-        Ok(())
-    })?;
-    for_each_row(transaction, PRODUCERS, |name: &str, (last_used, bytes)| {
-        let sequences = Sequences::decode(bytes).ok_or("invalid sequence numbers")?;
-        snapshot.producers.push((name.into(), Producer { sequences, last_used }));
-        Ok(())
-    })?;
-    for_each_row(transaction, FACTS, |key: &str, bytes| {
-        snapshot.facts.push(read_fact_value(key.into(), bytes)?);
-        Ok(())
-    })?;
-    for_each_row(transaction, TRANSACTIONS, |number, bytes| {
-        let (id, prepared) = values::transaction(bytes)?;
-        snapshot.transactions.push(TransactionSnapshot { number, id, prepared, operations: Vec::new() });
-        Ok(())
-    })?;
-    for_each_row(transaction, OPERATIONS, |(number, position), bytes| {
-        let operations = operations_of(&mut snapshot.transactions, number)
-            .ok_or("operation refers to an unknown transaction")?;
-        if position != operations.len() as u64 {
-            return Err("gap in a transaction's operations");
-        }
-        operations.push(values::operation(bytes)?);
-        Ok(())
-    })?;
+        snapshot.queues.sort_unstable_by_key(|(number, ..)| *number);
+    }
     Ok((snapshot, position))
 }
 
-fn operations_of(transactions: &mut [TransactionSnapshot], number: u64) -> Option<&mut Vec<Operation>> {
-    let index = transactions.binary_search_by_key(&number, |transaction| transaction.number).ok()?;
-    Some(&mut transactions[index].operations)
-}
-
-/// Visits a table's rows in key order. A missing table is treated as empty.
-fn for_each_row<K: redb::Key + 'static, V: redb::Value + 'static>(
-    transaction: &ReadTransaction,
-    definition: TableDefinition<'_, K, V>,
-    mut visit: impl for<'a> FnMut(K::SelfType<'a>, V::SelfType<'a>) -> Result<(), &'static str>,
-) -> Result<(), CheckpointError> {
-    let table = match transaction.open_table(definition) {
-        Ok(table) => table,
-        Err(TableError::TableDoesNotExist(_)) => return Ok(()),
-        Err(error) => return Err(unreadable(error)),
-    };
-    for row in table.iter().map_err(unreadable)? {
-        let (key, value) = row.map_err(unreadable)?;
-        visit(key.value(), value.value()).map_err(|error| {
-            CheckpointError::Unreadable(format!("table `{}`: {error}", redb::TableHandle::name(&definition)))
-        })?;
+/// Decodes a verified row into `snapshot`, whose queues and transactions must be sorted by their numbers.
+pub(super) fn add_row(
+    snapshot: &mut Snapshot,
+    table: Table,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), DecodeError> {
+    let text = || str::from_utf8(key).map(Arc::<str>::from).map_err(|_| "key is not valid UTF-8");
+    let mut key = FieldReader::new(key);
+    match table {
+        Table::Queues | Table::Subscriptions => {
+            let (owner, state) =
+                if table == Table::Queues { values::queue(value)? } else { values::subscription(value)? };
+            snapshot.queues.push((u32::from_be_bytes(key.array()?), owner, state));
+        }
+        Table::References => {
+            let stored = StoredId(u64::from_be_bytes(key.array()?));
+            let reference = values::padded_reference(stored, value)?;
+            if snapshot.queues.binary_search_by_key(&reference.queue, |(number, ..)| *number).is_err() {
+                return Err("message refers to an unknown queue");
+            }
+            snapshot.references.push((stored, reference));
+        }
+        Table::Pages => {
+            let key = (u32::from_be_bytes(key.array()?), u64::from_be_bytes(key.array()?));
+            snapshot.pages.push((key, values::page(value)?));
+        }
+        Table::Producers => {
+            let mut fields = FieldReader::new(value);
+            let last_used = fields.u64()?;
+            let sequences = Sequences::decode(fields.rest()).ok_or("invalid sequence numbers")?;
+            snapshot.producers.push((text()?, Producer { sequences, last_used }));
+        }
+        Table::Facts => snapshot.facts.push(read_fact_value(text()?, value)?),
+        Table::Transactions => {
+            let (number, (id, prepared)) = (u64::from_be_bytes(key.array()?), values::transaction(value)?);
+            snapshot.transactions.push(TransactionSnapshot { number, id, prepared, operations: Vec::new() });
+        }
+        Table::Operations => {
+            let number = u64::from_be_bytes(key.array()?);
+            let index = snapshot.transactions.binary_search_by_key(&number, |transaction| transaction.number);
+            let index = index.map_err(|_| "operation refers to an unknown transaction")?;
+            snapshot.transactions[index].operations.push(values::operation(value)?);
+        }
+        Table::Position => return Err("the position is not part of the index"),
     }
     Ok(())
+}
+
+/// Verifies and visits a table's rows in key order, and returns their digest.
+fn for_each_row(
+    transaction: &ReadTransaction,
+    table: Table,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), DecodeError>,
+) -> Result<u32, CheckpointError> {
+    let (rows, mut digest) = (transaction.open_table(table.definition()).map_err(unreadable)?, 0);
+    for row in rows.iter().map_err(unreadable)? {
+        let (key, sealed) = row.map_err(unreadable)?;
+        let (key, sealed) = (key.value(), sealed.value());
+        let value = table.unseal(key, sealed).ok_or_else(|| damaged(table, "row checksum mismatch"))?;
+        // A damaged key in a branch of the tree makes changes miss their row.
+        if rows.get(key).map_err(unreadable)?.is_none_or(|found| found.value() != sealed) {
+            return Err(damaged(table, "a row cannot be found by its key"));
+        }
+        visit(key, value).map_err(|reason| damaged(table, reason))?;
+        digest ^= stored_checksum(sealed);
+    }
+    Ok(digest)
+}
+
+fn damaged(table: Table, reason: &str) -> CheckpointError {
+    CheckpointError::Unreadable(format!("table `{}`: {reason}", table.name()))
 }

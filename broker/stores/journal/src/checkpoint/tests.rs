@@ -249,7 +249,7 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
         matches!(error, CheckpointError::NewerFormat { found } if found == crate::format::CHECKPOINT_VERSION + 1),
         "{error}"
     );
-    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 6, supported: 5)");
+    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 7, supported: 6)");
 }
 
 #[test]

@@ -8,10 +8,48 @@ use corriere_store::{
     DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 
+use super::CheckpointPosition;
+use super::rows::Digests;
 use crate::format::change::LargeFile;
 use crate::format::lsn::Lsn;
 use crate::format::record::{put_state, read_state};
-use crate::index::{Operation, Owner, Page, QueueState, Reference};
+use crate::index::{Counters, Operation, Owner, Page, QueueState, Reference};
+
+pub(super) fn encode_position(digests: &Digests, position: CheckpointPosition, counters: Counters) -> Vec<u8> {
+    let CheckpointPosition { epoch, tail, durable, segment_bytes } = position;
+    let Counters { last_id, transaction, prepared, queues } = counters;
+    let numbers = [epoch, tail.0, durable.0, segment_bytes, last_id.0, transaction, prepared, queues];
+    let digests = digests.iter().copied().flat_map(u32::to_le_bytes);
+    digests.chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+}
+
+/// Returns the digests at the start of a position row, which need not be valid.
+pub(super) fn digests(bytes: &[u8]) -> Digests {
+    let mut fields = FieldReader::new(bytes);
+    std::array::from_fn(|_| fields.u32().unwrap_or_default())
+}
+
+pub(super) fn position(bytes: &[u8]) -> Result<(Digests, CheckpointPosition, Counters), DecodeError> {
+    decode_exact(bytes, |fields| {
+        let mut digests = Digests::default();
+        for digest in &mut digests {
+            *digest = fields.u32()?;
+        }
+        let position = CheckpointPosition {
+            epoch: fields.u64()?,
+            tail: Lsn(fields.u64()?),
+            durable: Lsn(fields.u64()?),
+            segment_bytes: fields.u64()?,
+        };
+        let counters = Counters {
+            last_id: StoredId(fields.u64()?),
+            transaction: fields.u64()?,
+            prepared: fields.u64()?,
+            queues: fields.u64()?,
+        };
+        Ok((digests, position, counters))
+    })
+}
 
 fn put_reference(out: &mut Vec<u8>, stored: StoredId, reference: &Reference) {
     put_u64(out, reference.lsn.0);
@@ -115,18 +153,14 @@ pub(super) fn page(bytes: &[u8]) -> Result<Page, DecodeError> {
     Ok(page)
 }
 
-/// Encodes a queue or durable subscription into `out`. Returns `true` if `owner` is a subscription, so that
-/// the caller can choose the right checkpoint table.
-pub(super) fn put_owner(out: &mut Vec<u8>, owner: &Owner, state: &QueueState) -> bool {
+/// Encodes a queue or durable subscription.
+pub(super) fn put_owner(out: &mut Vec<u8>, owner: &Owner, state: &QueueState) {
     put_u64(out, state.totals.enqueued);
     put_u64(out, state.totals.acknowledged);
     put_u64(out, state.totals.dead_lettered);
     put_u64(out, state.last_sequence);
     match owner {
-        Owner::Queue(destination) => {
-            put_bytes(out, destination.to_string().as_bytes());
-            false
-        }
+        Owner::Queue(destination) => put_bytes(out, destination.to_string().as_bytes()),
         Owner::Subscription { name, topic, no_local, selector, shared } => {
             put_bytes(out, topic.to_string().as_bytes());
             out.push((*no_local).into());
@@ -137,7 +171,6 @@ pub(super) fn put_owner(out: &mut Vec<u8>, owner: &Owner, state: &QueueState) ->
                 put_bytes(out, selector.as_bytes());
             }
             put_optional_u64(out, state.offline_since.map(|since| since.0));
-            true
         }
     }
 }

@@ -12,4 +12,4 @@ pub(super) mod record;
 pub(super) const STORE_VERSION: u32 = 2;
 
 /// The checkpoint schema version, independent of redb's file format version.
-pub(super) const CHECKPOINT_VERSION: u64 = 5;
+pub(super) const CHECKPOINT_VERSION: u64 = 6;

@@ -218,6 +218,31 @@ pub(crate) fn record_at(bytes: &[u8], lsn: Lsn) -> Result<&[u8], DecodeError> {
     Ok(record)
 }
 
+/// Returns the record at the start of `bytes` if flipping one bit makes it valid, and it is not a message.
+///
+/// The loss of such a record would affect others. Without its selector, for example, a subscription loses its backlog
+/// when the subscriber returns.
+pub(crate) fn correct(bytes: &[u8], lsn: Lsn) -> Option<Vec<u8>> {
+    /// The search takes quadratic time.
+    const MAX_BYTES: usize = 16 << 10;
+    let header = bytes.first_chunk::<HEADER_BYTES>()?;
+    if (header[0] ^ MAGIC[0]).count_ones() + (header[1] ^ MAGIC[1]).count_ones() > 1 {
+        return None;
+    }
+    let mut copy = bytes[..bytes.len().min(MAX_BYTES)].to_vec();
+    let suspect_bytes = peek_unchecked(&copy).map_or(HEADER_BYTES, |(length, _)| length as usize);
+    for bit in 0..8 * suspect_bytes {
+        copy[bit / 8] ^= 1 << (bit % 8);
+        if copy[2] != APPEND
+            && let Ok(record) = record_at(&copy, lsn)
+        {
+            return Some(record.to_vec());
+        }
+        copy[bit / 8] ^= 1 << (bit % 8);
+    }
+    None
+}
+
 /// Reads the length and stored id of the record at the start of `bytes`. The checksum is not verified, so
 /// both values may be corrupt.
 pub(crate) fn peek_unchecked(bytes: &[u8]) -> Option<(u32, Option<StoredId>)> {

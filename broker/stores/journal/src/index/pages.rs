@@ -92,6 +92,12 @@ impl Page {
         self.slots[usize::from(row.slot / 64)] ^= 1 << (row.slot % 64);
     }
 
+    /// Returns the highest slot that is still in effect.
+    pub(crate) fn last_slot(&self) -> u64 {
+        let word = self.slots.iter().rposition(|word| *word != 0);
+        word.map_or(0, |word| 64 * word as u64 + u64::from(self.slots[word].ilog2()))
+    }
+
     pub(crate) fn count(&self) -> u64 {
         self.counts.iter().sum::<u32>().into()
     }

@@ -44,7 +44,7 @@ impl Index {
 
 impl Page {
     /// Reads the entries of the page's messages from the journal. The index's cache would hide damage.
-    pub(crate) fn read_uncached(
+    pub(crate) fn read_entries(
         &self,
         key: PageKey,
         segments: &Segments,

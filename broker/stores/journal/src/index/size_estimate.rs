@@ -18,8 +18,8 @@ pub(crate) struct SizeEstimate {
     pub(crate) others: u64,
 }
 
-/// The bytes that redb uses per row to store the offsets of the key and value in its B-tree pages.
-const ROW_OVERHEAD_BYTES: u64 = 16;
+/// The bytes of a row apart from its value: a numeric key, the checksum, and the offsets that redb stores in its pages.
+const ROW_OVERHEAD_BYTES: u64 = 24;
 
 /// Encoded size of the mandatory fields of a message's index entry (`Reference`), assuming the largest
 /// possible delivery state.

@@ -24,7 +24,8 @@ pub use explain::explain;
 pub use repair::{RepairReport, repair};
 #[doc(hidden)]
 pub use verify::unused_record_kinds;
-pub(super) use verify::verify_messages;
+#[doc(hidden)]
+pub use verify::verify_messages;
 pub use verify::{VerifyReport, verify};
 
 use super::error::{OpenError, ScanError};

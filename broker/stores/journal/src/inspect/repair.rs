@@ -1,7 +1,8 @@
 //! Copies the readable contents of a corrupt store to a new directory.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,18 +11,18 @@ use corriere_store::{
     EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 
-use super::verify::{corruption_finding, missing_finding, torn_tail_finding};
+use super::verify::{corruption_finding, missing_finding, torn_tail_finding, verify_messages};
 use super::view::DirectoryView;
 use super::walk::{Piece, WalkStart, walk};
 use super::{Finding, InspectError, describe};
-use crate::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Scratch};
+use crate::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Remains, Scratch};
 use crate::directory::Directory;
 use crate::error::OpenError;
 use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::format::lsn::Lsn;
 use crate::index::reader::decode;
 use crate::index::{
-    Changes, CorruptPage, Index, Operation, Owner, Reference, Snapshot, TransactionChange,
+    Changes, CorruptPage, Index, Operation, Owner, QueueState, Reference, Snapshot, TransactionChange,
     TransactionSnapshot,
 };
 use crate::recovery::scan::length_error;
@@ -45,7 +46,8 @@ pub struct RepairReport {
 /// message order, delivery state, statistics, facts and prepared transactions. A corrupt record is skipped, and
 /// copying continues with the next intact record.
 ///
-/// If the checkpoint or an index page is unreadable, messages that were already consumed may reappear.
+/// Messages whose rows in the checkpoint or whose index page are unreadable are searched in the journal. In that case,
+/// messages that were already consumed may reappear.
 ///
 /// # Errors
 /// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker cannot use the
@@ -58,11 +60,50 @@ pub fn repair(
     let view = DirectoryView::open(files, directory)?;
     let target = Target::create(files, directory, dest, view.segments.max_file_length())?;
     let mut report = RepairReport::default();
-    let mut salvage = Salvage::from_checkpoint(&view, &mut report)?;
-    salvage.replay_journal(&view, &mut report)?;
-    let snapshot = salvage.finish(&view, &mut report)?;
+    let mut remains = read_checkpoint(&view, &mut report)?;
+    let doubtful = std::mem::take(&mut remains.doubtful);
+    let mut snapshot = Salvage::run(&view, remains, &mut report)?;
+    if !doubtful.is_empty() {
+        // What this finds wrong with the journal has been reported, or concerns no live message.
+        let journal = Salvage::run(&view, Remains::default(), &mut RepairReport::default())?;
+        add_doubtful(&mut snapshot, journal, &doubtful, &view, &mut report);
+    }
+    drop_unowned_retained(&mut snapshot, &view, &mut report);
     target.write(&view, snapshot, &mut report)?;
+    if let Some(finding) = verify_messages(files, dest)?.findings.first() {
+        let error = io::Error::other(format!("the copy is damaged too; repair to another disk: {finding}"));
+        return Err(OpenError::io(dest)(error).into());
+    }
     Ok(report)
+}
+
+/// Reads as much of the checkpoint as possible.
+fn read_checkpoint(view: &DirectoryView, report: &mut RepairReport) -> Result<Remains, InspectError> {
+    let path = view.directory.checkpoint();
+    let finding = |description| Finding { file: path.clone(), offset: None, description };
+    let (error, mut remains) = match view.copy_checkpoint() {
+        Ok((_, snapshot, position)) => {
+            return Ok(Remains { snapshot, position: Some(position), ..Remains::default() });
+        }
+        Err(error @ CheckpointError::Missing) => (error, Remains::default()),
+        Err(error @ (CheckpointError::Unreadable(_) | CheckpointError::Io(_))) => {
+            let remains = view.files.open(&path, OpenMode::ReadOnly).and_then(|file| Remains::read(&*file));
+            (error, remains.map_err(OpenError::io(&path))?)
+        }
+        Err(error) => return Err(OpenError::checkpoint(error, &path, view.directory.root()).into()),
+    };
+    if remains.position.is_none() {
+        report.lost.push(finding(format!(
+            "cannot open the checkpoint: {error}; rebuilding from the journal, so consumed messages may reappear, \
+             and delivery counts and queue statistics are recomputed; facts, such as the filters of MQTT \
+             sessions, may be outdated or missing"
+        )));
+    } else if remains.lost.is_empty() {
+        report.notes.push(finding(format!("{error}; all of its rows were recovered")));
+    } else {
+        report.lost.extend(remains.lost.drain(..).map(finding));
+    }
+    Ok(remains)
 }
 
 /// The state recovered from the source directory so far.
@@ -78,35 +119,21 @@ struct Salvage {
 }
 
 impl Salvage {
-    fn from_checkpoint(view: &DirectoryView, report: &mut RepairReport) -> Result<Self, InspectError> {
+    /// Returns the state that the remains of the checkpoint and the journal add up to.
+    fn run(view: &DirectoryView, remains: Remains, report: &mut RepairReport) -> Result<Snapshot, InspectError> {
+        let mut salvage = Self::new(view, remains, report)?;
+        salvage.replay_journal(view, report)?;
+        salvage.finish(view, report)
+    }
+
+    fn new(view: &DirectoryView, remains: Remains, report: &mut RepairReport) -> Result<Self, InspectError> {
         let path = view.directory.checkpoint();
         let open_error = |error| OpenError::checkpoint(error, &path, view.directory.root());
-        let (scratch, snapshot, position, has_checkpoint) = match view.copy_checkpoint() {
-            Ok((scratch, snapshot, position)) => {
-                let changes = expand_pages(view, snapshot, position, report)?;
-                let snapshot = scratch.merge(changes, position).map_err(open_error)?;
-                (scratch, snapshot, position, true)
-            }
-            Err(error @ (CheckpointError::Missing | CheckpointError::Unreadable(_))) => {
-                report.notes.push(Finding {
-                    file: path.clone(),
-                    offset: None,
-                    description: format!(
-                        "cannot open the checkpoint: {error}; rebuilding from the journal, so \
-                         consumed messages may reappear, and delivery counts and queue statistics \
-                         are recomputed; facts, such as the filters of MQTT sessions, may be outdated or \
-                         missing"
-                    ),
-                });
-                (
-                    Scratch::empty().map_err(open_error)?,
-                    Snapshot::default(),
-                    CheckpointPosition::default(),
-                    false,
-                )
-            }
-            Err(error) => return Err(open_error(error).into()),
-        };
+        let (has_checkpoint, position) = (remains.position.is_some(), remains.position.unwrap_or_default());
+        let scratch = Scratch::empty().map_err(open_error)?;
+        let snapshot = scratch.merge(snapshot_to_changes(remains.snapshot), position).map_err(open_error)?;
+        let changes = expand_pages(view, snapshot, position, report)?;
+        let snapshot = scratch.merge(changes, position).map_err(open_error)?;
         let mut index = view.restore(snapshot);
         index.infer_subscriptions();
         let has_gaps = !has_checkpoint;
@@ -177,7 +204,8 @@ impl Salvage {
         let note = |name: &SubscriptionName| {
             let description = format!(
                 "{name} was recreated from its messages because its creation record is missing; \
-                 `no_local` is off and it has no selector"
+                 `no_local` is off and it has no selector, so a subscriber with other settings would discard \
+                 its messages; export them first"
             );
             Finding { file: file.clone(), offset: None, description }
         };
@@ -195,7 +223,6 @@ impl Salvage {
                 commit_sends(&mut snapshot, transaction, view, report);
             }
         }
-        drop_unowned_retained(&mut snapshot, view, report);
         Ok(snapshot)
     }
 }
@@ -248,6 +275,64 @@ fn expand_pages(
         findings.push(Finding { file, offset, description });
     }
     Ok(index.take_changes())
+}
+
+/// Adds the messages of `journal` that `snapshot` lacks and whose ids are `doubtful`. Each goes before the first message
+/// of its queue that has a higher id.
+fn add_doubtful(
+    snapshot: &mut Snapshot,
+    mut journal: Snapshot,
+    doubtful: &[RangeInclusive<StoredId>],
+    view: &DirectoryView,
+    report: &mut RepairReport,
+) {
+    let mut found: BTreeMap<_, _> = journal.references.drain(..).collect();
+    found.extend(uncommitted_sends(&journal));
+    for (stored, _) in snapshot.references.iter().copied().chain(uncommitted_sends(snapshot)) {
+        found.remove(&stored);
+    }
+    let mut added = BTreeMap::<u32, Vec<_>>::new();
+    for (stored, reference) in found {
+        if doubtful.iter().any(|ids| ids.contains(&stored)) {
+            added.entry(reference.queue).or_default().push((stored, reference));
+        }
+    }
+    for (number, messages) in added {
+        let Some(owner) = journal.owner(number) else { continue };
+        let description = format!(
+            "{} messages of {owner} were restored from the journal; they may be out of order, or have been \
+             consumed or rolled back",
+            messages.len()
+        );
+        report.notes.push(Finding { file: view.directory.checkpoint(), offset: None, description });
+        let known = snapshot.queues.iter().position(|(_, it, _)| it.recipient() == owner.recipient());
+        let index = known.unwrap_or_else(|| {
+            snapshot.queues.push((snapshot.counters.queues as u32, owner.clone(), QueueState::default()));
+            snapshot.counters.queues += 1;
+            snapshot.queues.len() - 1
+        });
+        let (queue, _, state) = &mut snapshot.queues[index];
+        let mut present: Vec<_> = snapshot.references.extract_if(.., |(_, it)| it.queue == *queue).collect();
+        present.sort_by_key(|(_, reference)| reference.sequence);
+        let (mut merged, mut messages) = (Vec::new(), messages.into_iter().peekable());
+        for next in present {
+            merged.extend(std::iter::from_fn(|| messages.next_if(|(stored, _)| *stored < next.0)));
+            merged.push(next);
+        }
+        merged.extend(messages);
+        for (sequence, (stored, reference)) in (1..).zip(merged) {
+            snapshot.references.push((stored, Reference { queue: *queue, sequence, ..reference }));
+            state.last_sequence = state.last_sequence.max(sequence);
+        }
+    }
+}
+
+fn uncommitted_sends(snapshot: &Snapshot) -> impl Iterator<Item = (StoredId, Reference)> {
+    let operations = snapshot.transactions.iter().flat_map(|transaction| &transaction.operations);
+    operations.filter_map(|operation| match operation {
+        Operation::Send { stored, reference, .. } => Some((*stored, *reference)),
+        Operation::Remove { .. } => None,
+    })
 }
 
 /// Drops the retained messages whose facts are lost. A broker could neither find nor remove them.
@@ -396,9 +481,7 @@ impl Target {
                 Operation::Remove { .. } => true,
             });
         }
-        let sends = snapshot.transactions.iter().flat_map(|transaction| &transaction.operations);
-        let sends = sends.filter(|operation| matches!(operation, Operation::Send { .. })).count();
-        report.messages = (snapshot.references.len() + sends) as u64;
+        report.messages = (snapshot.references.len() + uncommitted_sends(&snapshot).count()) as u64;
         let path = self.directory.checkpoint();
         let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
         let mut checkpoint = Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
@@ -537,6 +620,7 @@ fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
             .into_iter()
             .map(|(stored, reference)| (stored, Some(reference)))
             .collect(),
+        pages: snapshot.pages.into_iter().map(|(key, page)| (key, Some(page))).collect(),
         queues: snapshot.queues,
         facts: snapshot.facts.into_iter().map(|it| (Arc::clone(&it.key), Some(it))).collect(),
         producers: snapshot.producers.into_iter().map(|(name, producer)| (name, Some(producer))).collect(),

@@ -72,7 +72,10 @@ pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyRep
 }
 
 /// Verifies the checkpoint, the index pages and every live message, but not the records that no broker would read.
-pub(crate) fn verify_messages(
+///
+/// # Errors
+/// Fails if a broker could not start on the directory.
+pub fn verify_messages(
     files: &Arc<dyn FileSystem>,
     directory: &Path,
 ) -> Result<VerifyReport, InspectError> {

@@ -225,6 +225,8 @@ impl<'a> Walk<'a> {
             entries: Vec::new(),
             lost: Vec::new(),
         };
+        // Beyond the damaged batch, stale records of a reused segment could be corrected by chance.
+        let correctable = if let BatchProbe::Torn { length, .. } = probe { length as usize } else { 0 };
         let mut cursor = 0;
         while cursor < bytes.len() {
             let lsn = Lsn(begin.0 + cursor as u64);
@@ -239,9 +241,18 @@ impl<'a> Walk<'a> {
             {
                 range.entries.push(Entry { lsn, length: record.len() as u32, change });
                 cursor += record.len();
+            } else if cursor < correctable
+                && let Some(record) = record::correct(rest, lsn)
+                && let Ok(change) = record::read_change(&record)
+            {
+                range.entries.push(Entry { lsn, length: record.len() as u32, change });
+                cursor += record.len();
             } else if let Some((length, stored)) =
                 record::peek_unchecked(rest).filter(|(length, _)| ends_at_boundary(rest, *length))
             {
+                // The length may be what is damaged, and must not hide the records that follow.
+                let is_intact = |at: &u32| record::record_at(&rest[*at as usize..], Lsn(lsn.0 + u64::from(*at))).is_ok();
+                let length = (1..length).find(is_intact).unwrap_or(length);
                 range.lost.push(LostRecord { offset: offset + cursor as u64, length, stored });
                 cursor += length as usize;
             } else {

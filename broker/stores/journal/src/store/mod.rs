@@ -136,6 +136,16 @@ impl JournalStore {
         self.core.maintenance.compact(|_| true);
     }
 
+    /// Makes one pass of the scrubber at full speed, in a store opened with [`JournalStore::open_stepwise`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn scrub(&self) -> ScrubStatus {
+        self.core.scrubber.hurry();
+        // An interrupted pass is not counted in the status.
+        _ = self.core.scrubber.scrub(&self.core.checkpointer);
+        self.core.scrubber.status()
+    }
+
     /// Syncs all earlier writes, writes a checkpoint and reclaims obsolete files.
     ///
     /// # Errors

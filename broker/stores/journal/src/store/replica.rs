@@ -7,6 +7,8 @@ use corriere_store::{Backup, Recovered, StoreError, StoreOperation};
 use super::JournalStore;
 use crate::attempts::InFlight;
 use crate::backup::JournalBackup;
+use crate::checkpoint::Scratch;
+use crate::directory::Directory;
 use crate::replica::{Export, ExportedFile};
 
 #[doc(hidden)]
@@ -51,14 +53,19 @@ impl JournalStore {
     /// Begins a backup in which the messages `in_flight` count as delivered.
     ///
     /// # Errors
-    /// See [`JournalStore::export`].
+    /// Fails if the checkpoint is damaged. See also [`JournalStore::export`].
     pub fn backup_with(&self, in_flight: &InFlight) -> Result<Box<dyn Backup>, StoreError> {
-        let (files, dir_lock) = (self.core.segments.file_system(), Arc::clone(&self.core.dir_lock));
+        let (segments, dir_lock) = (Arc::clone(&self.core.segments), Arc::clone(&self.core.dir_lock));
         // A checkpoint would write to a directory that another process may own by now.
         if dir_lock.is_released() {
             return Err(StoreError::Closed);
         }
-        Ok(Box::new(JournalBackup::new(files, dir_lock, self.export()?, in_flight)))
+        let export = self.export()?;
+        let snapshot = Scratch::verify(export.checkpoint.clone(), export.position).map_err(|error| {
+            let location = Directory::new(&self.core.options.directory).checkpoint().display().to_string();
+            StoreError::Corrupt { location, reason: error.to_string() }
+        })?;
+        Ok(Box::new(JournalBackup::new(segments, dir_lock, export, snapshot, in_flight)))
     }
 
     /// Returns a copy of the store that contains every completed batch.
@@ -79,6 +86,6 @@ impl JournalStore {
         for (stored, length) in segments.large_files() {
             files.push(ExportedFile { path: segments.large_path(stored), used: length, length });
         }
-        Ok(Export { checkpoint, files, _pin: Arc::clone(&checkpointer.exports) })
+        Ok(Export { checkpoint, files, position: checkpointer.position, _pin: Arc::clone(&checkpointer.exports) })
     }
 }

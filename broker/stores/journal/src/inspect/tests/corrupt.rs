@@ -172,8 +172,8 @@ fn repair_restores_live_messages_when_checkpoint_is_missing() {
     let (report, recovered) = repair_and_recover(&files);
     let found = stored_ids(&recovered);
     assert!(found.contains(&1) && found.contains(&100), "{found:?}");
-    assert_eq!(report.lost, []);
-    assert!(report.notes[0].description.contains("consumed messages may reappear"), "{report:?}");
+    let [finding] = &*report.lost else { panic!("{report:?}") };
+    assert!(finding.description.contains("consumed messages may reappear"), "{report:?}");
     assert!(recovered.last_id >= StoredId(100));
 }
 
@@ -189,7 +189,7 @@ fn corrupt_checkpoint_is_treated_as_missing() {
     let (report, recovered) = repair_and_recover(&files);
     let found = stored_ids(&recovered);
     assert!(stored_ids(&expected).iter().all(|stored| found.contains(stored)), "{found:?}");
-    assert_eq!(recovered.prepared.len() + report.lost.len(), 1);
+    assert_eq!((recovered.prepared.len(), report.lost.len()), (1, 1), "{report:?}");
 }
 
 #[test]
@@ -204,7 +204,10 @@ fn repair_restores_the_messages_of_a_transaction_whose_commit_record_is_corrupt(
     let offset = commit.iter().zip(&after).position(|(before, after)| before != after).unwrap() as u64;
     (20..=22).for_each(|stored| send(&store, stored));
     let files = kill(store, &files);
-    files.flip(file("journal/0000000000000000.journal"), offset / 512 * 512 + 80, 0);
+    // One flipped bit would be corrected.
+    for bit in 0..2 {
+        files.flip(file("journal/0000000000000000.journal"), offset / 512 * 512 + 80, bit);
+    }
     let (report, recovered) = repair_and_recover(&files);
     assert_eq!(stored_ids(&recovered), recovery_order([1, 2, 3, 20, 21, 22, 10, 11].into_iter()));
     let named = |stored: &str| report.notes.iter().any(|note| note.description.contains(stored));

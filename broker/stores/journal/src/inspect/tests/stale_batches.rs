@@ -53,7 +53,7 @@ fn repair_ignores_stale_acks_even_if_the_checkpoint_is_missing() {
     files.remove_now(file("kr-store/state"));
     let (report, recovered) = repair_and_recover(&files);
     assert_eq!(stored_ids(&recovered), all);
-    assert_eq!(report.lost, []);
+    assert_eq!(Vec::from_iter(report.lost.iter().map(|it| &it.file)), [&file("kr-store/state")]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn repair_ignores_a_partially_written_batch_even_without_a_checkpoint() {
     files.remove_now(file("kr-store/state"));
     let (report, recovered) = repair_and_recover(&files);
     assert_eq!(stored_ids(&recovered), all);
-    assert_eq!(report.lost, []);
+    assert_eq!(Vec::from_iter(report.lost.iter().map(|it| &it.file)), [&file("kr-store/state")]);
 }
 
 /// Repair normally uses the header of a later batch to recognize that a batch is stale. This test corrupts
@@ -107,6 +107,6 @@ fn repair_does_not_salvage_stale_batches_from_a_corrupt_byte_range() {
     files.remove_now(file("kr-store/state"));
     let (report, recovered) = repair_and_recover(&files);
     assert_eq!(stored_ids(&recovered), recovery_order([1].into_iter().chain(11..=17)));
-    let [finding] = &*report.lost else { panic!("{report:?}") };
+    let [_checkpoint, finding] = &*report.lost else { panic!("{report:?}") };
     assert!(finding.description.contains("contains 5 intact records"), "{finding}");
 }
