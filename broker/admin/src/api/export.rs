@@ -10,6 +10,7 @@ use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, Queue
 use corriere_core::Destination;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};
 use corriere_net::security::Permission;
+use corriere_store::StoreError;
 
 use crate::context::{Caller, missing};
 use crate::error::ApiResult;
@@ -21,8 +22,8 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Exports retained messages, and queues and durable subscriptions with their messages, as one JSON record per line.
 ///
 /// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
-/// XA branches and the MQTT subscriptions, which only a backup contains. If a message cannot be read, the response
-/// is aborted before its `end` record.
+/// XA branches and the MQTT subscriptions, which only a backup contains. An `unreadable` record takes the place of
+/// messages that are damaged in the store.
 #[utoipa::path(
     get, path = "/export", tag = "backup",
     params(DestinationQuery),
@@ -54,7 +55,7 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     for DestinationStatus { destination, is_paused, .. } in broker.status().destinations {
         if !destination.is_topic() && is_included(&destination) {
             let record = Record::Queue { name: destination.name().to_owned(), paused: is_paused };
-            sections.push_back((record, broker.browse(&destination)));
+            sections.push_back((record, destination.to_string(), broker.browse(&destination)));
         }
     }
     let mut mqtt_subscriptions = 0;
@@ -67,12 +68,14 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
             continue;
         }
         let cursor = broker.subscription(&subscription.client_id, &subscription.name)?.browse();
-        sections.push_back((Record::Subscription(definition(subscription)), cursor));
+        let source = format!("subscription {} of client {}", subscription.name, subscription.client_id);
+        sections.push_back((Record::Subscription(definition(subscription)), source, cursor));
     }
     for (destination, _) in schedules.iter().filter(|(destination, _)| is_included(destination)) {
         // A message that fires before its section is read is missing from the export, so these sections come first.
         sections.push_front((
             Record::Scheduled { destination: destination.to_string() },
+            format!("the schedule of {destination}"),
             broker.scheduled(destination)?.browse(),
         ));
     }
@@ -125,9 +128,9 @@ struct Exporter {
     /// The topics whose retained messages remain to be exported.
     retaining_topics: VecDeque<Destination>,
     /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
-    /// section and a cursor over the section's messages.
-    sections: VecDeque<(Record, QueueCursor)>,
-    cursor: Option<QueueCursor>,
+    /// section, its name, and a cursor over its messages.
+    sections: VecDeque<(Record, String, QueueCursor)>,
+    cursor: Option<(String, QueueCursor)>,
     messages: u64,
     is_finished: bool,
 }
@@ -149,33 +152,49 @@ impl Exporter {
         if let Some(record) = self.preamble.pop_front() {
             return Ok(record);
         }
-        if let Some(cursor) = &mut self.cursor
+        if let Some((source, cursor)) = &mut self.cursor
             && let Some(result) = cursor.next().await
         {
-            let message = result?;
+            let message = match result {
+                Ok(message) => message,
+                Err(error) => return unreadable(source.clone(), error),
+            };
             self.messages += 1;
             return Ok(Record::Message(Box::new(message.as_ref().into())));
         }
-        if let Some(count @ 1..) = self.cursor.as_ref().map(QueueCursor::unreachable) {
-            return Err(format!("{count} messages are in index pages that the store cannot read").into());
+        if let Some((source, cursor)) = self.cursor.take()
+            && let messages @ 1.. = cursor.unreachable()
+        {
+            let reason = "their index page is damaged; `corriere store repair` can recover them".to_owned();
+            return Ok(Record::Unreadable { source, messages, reason });
         }
-        if let Some((record, cursor)) = self.sections.pop_front() {
-            self.cursor = Some(cursor);
+        if let Some((record, source, cursor)) = self.sections.pop_front() {
+            self.cursor = Some((source, cursor));
             return Ok(record);
         }
-        self.cursor = None;
         // These come last, so that an import has restored the queues before it can reach a limit on retained messages.
         while let Some(topic) = self.retaining_topics.pop_front() {
-            let loaded = self.caller.broker().load_retained(&topic).await;
-            if let Some(message) =
-                loaded.map_err(|error| format!("the retained message of {topic}: {error}"))?
-            {
-                self.messages += 1;
-                let message = Box::new(message.as_ref().into());
-                return Ok(Record::Retained { topic: topic.name().to_owned(), message });
+            match self.caller.broker().load_retained(&topic).await {
+                Ok(Some(message)) => {
+                    self.messages += 1;
+                    let message = Box::new(message.as_ref().into());
+                    return Ok(Record::Retained { topic: topic.name().to_owned(), message });
+                }
+                Ok(None) => {}
+                Err(error) => return unreadable(topic.to_string(), error),
             }
         }
         self.is_finished = true;
         Ok(Record::End { messages: self.messages })
+    }
+}
+
+/// Returns the record for a message of `source` that could not be loaded, or the error if it is not the message's fault.
+fn unreadable(source: String, error: StoreError) -> Result<Record, BoxError> {
+    match error {
+        StoreError::Corrupt { .. } | StoreError::Io(_) => {
+            Ok(Record::Unreadable { source, messages: 1, reason: error.to_string() })
+        }
+        other => Err(other.into()),
     }
 }

@@ -127,6 +127,7 @@ impl Importer {
                 caller.audit.add("omitted_branches", prepared_branches);
                 caller.audit.add("omitted_mqtt_subscriptions", mqtt_subscriptions);
             }
+            Record::Unreadable { .. } => {}
             Record::Retained { topic, message } => self.add_retained(caller, &topic, *message).await?,
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;

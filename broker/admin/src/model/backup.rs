@@ -64,6 +64,15 @@ pub enum Record {
         /// The message.
         message: Box<MessageData>,
     },
+    /// Reports messages that the export lacks because the store cannot read them. An import skips this record.
+    Unreadable {
+        /// The queue, subscription or topic that holds the messages.
+        source: String,
+        /// The number of messages.
+        messages: u64,
+        /// Where the damage is.
+        reason: String,
+    },
     /// The last record. An export without this record is incomplete.
     End {
         /// The number of `message`, `retained` and `transfer` records in the export.

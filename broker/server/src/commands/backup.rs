@@ -59,7 +59,10 @@ fn download(api: Api, output: impl Write) -> Result<()> {
     if let Some(error) = tee.output_error {
         return Err(error.into());
     }
-    checked.context("the backup is incomplete; the broker's log has the reason if it gave up")?;
+    checked.context(
+        "the backup is incomplete; if the broker gave up, as it does at a damaged message, its log has the reason \
+         after `backup abandoned`",
+    )?;
     Ok(tee.output.flush()?)
 }
 
@@ -84,7 +87,7 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// A file written by `corriere backup`, or `-` for standard input.
+    /// A file written by `corriere backup`, or `-` for standard input. If it is damaged, use `corriere store repair`.
     file: PathBuf,
     /// The broker's configuration file, which supplies its data directory and its name.
     #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]

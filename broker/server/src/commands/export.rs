@@ -1,5 +1,6 @@
 //! `corriere export` and `corriere import`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -37,27 +38,32 @@ impl Export {
         }
         let path = format!("export?{}", query(&[("destination", self.destination.as_deref())]));
         let body = self.endpoint.client()?.request(Method::GET, &path, ())?;
-        let omissions = if is_piped {
+        let contents = if is_piped {
             let mut out = io::stdout().lock();
             let contents = check_records(BufReader::new(body.into_reader()), &mut out)?;
             out.flush()?;
-            contents.omissions
+            contents
         } else {
-            let Contents { messages, omissions } = save(body.into_reader(), &self.file, terminal)
+            let contents = save(body.into_reader(), &self.file, terminal)
                 .with_context(|| format!("cannot export to {name}"))?;
+            let (messages, unreadable) = (contents.messages, contents.unreadable.values().sum::<u64>());
             terminal.print(
-                &json!({ "messages": messages }),
+                &json!({ "messages": messages, "unreadable": unreadable }),
                 format!("Exported {messages} message(s) to {name}."),
             )?;
-            omissions
+            contents
         };
-        ensure!(
-            omissions.is_empty(),
-            Incomplete(format!(
+        let mut problems = Vec::new();
+        for (source, count) in &contents.unreadable {
+            problems.push(format!("the export lacks {count} unreadable message(s) of {source}"));
+        }
+        if !contents.omissions.is_empty() {
+            problems.push(format!(
                 "the export omits {} with their messages; only `corriere backup` copies them",
-                omissions.join(" and ")
-            ))
-        );
+                contents.omissions.join(" and ")
+            ));
+        }
+        ensure!(problems.is_empty(), Incomplete(problems.join("; ")));
         Ok(())
     }
 }
@@ -67,6 +73,8 @@ struct Contents {
     messages: u64,
     /// Describes each kind of state that the export lacks.
     omissions: Vec<String>,
+    /// The number of damaged messages of each queue, subscription or topic.
+    unreadable: BTreeMap<String, u64>,
 }
 
 /// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
@@ -131,7 +139,7 @@ fn verify(mut file: &File) -> Result<Contents> {
 
 /// Copies an export from `reader` to `copy`, and checks that it is complete.
 fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents> {
-    let (mut count, mut omissions) = (0, Vec::new());
+    let (mut count, mut omissions, mut unreadable) = (0, Vec::new(), BTreeMap::<String, u64>::new());
     for (line, number) in reader.lines().zip(1_u64..) {
         let line = line.context("cannot read the export")?;
         writeln!(copy, "{line}")?;
@@ -147,12 +155,13 @@ fn check_records(reader: impl BufRead, copy: &mut impl Write) -> Result<Contents
                     omissions.push(format!("{mqtt_subscriptions} MQTT session(s) or shared subscription(s)"));
                 }
             }
+            Record::Unreadable { source, messages, .. } => *unreadable.entry(source).or_default() += messages,
             Record::End { messages } => {
                 ensure!(
                     messages == count,
                     "the export should contain {messages} messages but contains {count}"
                 );
-                return Ok(Contents { messages, omissions });
+                return Ok(Contents { messages, omissions, unreadable });
             }
             _ => {}
         }

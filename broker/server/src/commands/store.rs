@@ -1,11 +1,12 @@
 //! `corriere store`: offline inspection and repair of a broker's message store.
 
-use std::io::{self, BufWriter, Write};
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Result, ensure};
-use corriere_journal::inspect::{self, Finding};
+use anyhow::{Context, Result, ensure};
+use corriere_journal::inspect::{self, Finding, RepairReport};
 use corriere_store::fs::{Disk, FileSystem};
 use serde_json::json;
 
@@ -35,7 +36,7 @@ pub(crate) enum Command {
     },
     /// Copy all recoverable data into a new store.
     Repair {
-        /// Store directory to read.
+        /// Store directory to read, or a backup file that `corriere restore` refuses.
         source: PathBuf,
         /// New or empty directory for the repaired store.
         dest: PathBuf,
@@ -82,9 +83,14 @@ impl Command {
             }
             Self::Repair { source, dest } => {
                 let spinner = progress("Repairing", None);
-                let report = inspect::repair(&files, &source, &dest)?;
+                let (report, damage) = if source.is_file() {
+                    repair_backup(&files, &source, &dest)?
+                } else {
+                    (inspect::repair(&files, &source, &dest)?, None)
+                };
                 drop(spinner);
-                let (lost, notes) = (describe(&report.lost), describe(&report.notes));
+                let (mut lost, notes) = (describe(&report.lost), describe(&report.notes));
+                lost.extend(damage.map(|error| format!("{}: {error}", source.display())));
                 let details = lines("lost", &lost) + &lines("note", &notes);
                 terminal.print(
                     &json!({ "messages": report.messages, "lost": lost, "notes": notes }),
@@ -95,6 +101,20 @@ impl Command {
         }
         Ok(())
     }
+}
+
+/// Unpacks a backup next to `dest`, and repairs that copy. Also returns what is wrong with the file as a whole.
+fn repair_backup(
+    files: &Arc<dyn FileSystem>,
+    backup: &Path,
+    dest: &Path,
+) -> Result<(RepairReport, Option<io::Error>)> {
+    let failure = || format!("cannot unpack {} next to {}", backup.display(), dest.display());
+    let absolute = std::path::absolute(dest)?;
+    let unpacked = tempfile::tempdir_in(absolute.parent().unwrap_or(&absolute)).with_context(failure)?;
+    let input = BufReader::new(File::open(backup).with_context(failure)?);
+    let damage = corriere_journal::unpack(&**files, input, unpacked.path()).with_context(failure)?;
+    Ok((inspect::repair(files, unpacked.path(), dest)?, damage))
 }
 
 fn describe(findings: &[Finding]) -> Vec<String> {

@@ -10,6 +10,7 @@ mod commands;
 mod drain;
 mod migrate;
 mod mqtt;
+mod rescue;
 mod server;
 mod store;
 mod support;
