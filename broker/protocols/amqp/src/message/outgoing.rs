@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use corriere_core::dead_letter::{ORIGINAL_DESTINATION, TIME};
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Body, Message, Properties, Timestamp, Value as JmsValue};
 
@@ -68,9 +69,56 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
         (None, body) if body == original.body() => &[],
         _ => return None,
     };
-    annotate(&mut Writer::new(buffer), &sections, original.properties(), message.properties());
-    sections.write_immutable(buffer, content);
+    let added: BTreeMap<_, _> = message
+        .properties()
+        .iter()
+        .filter(|&(name, item)| name == USER_ID || original.properties().get(name) != Some(item))
+        .collect();
+    let is_dead_letter = added.contains_key(ORIGINAL_DESTINATION) || added.contains_key(TIME);
+    annotate(&mut Writer::new(buffer), &sections, &added, message.properties(), is_dead_letter);
+    if is_dead_letter {
+        describe_dead_letter(&mut Writer::new(buffer), &sections, &added, message);
+        sections.write_from_body(buffer, content);
+    } else {
+        sections.write_immutable(buffer, content);
+    }
     Some(())
+}
+
+/// Writes the sender's properties and application properties, with the dead-letter queue and the failure. JMS clients
+/// cannot read annotations. A dead letter is a new message, so its bare message may differ from the sender's.
+fn describe_dead_letter(
+    writer: &mut Writer<'_>,
+    sections: &Sections<'_>,
+    added: &BTreeMap<&str, &JmsValue>,
+    letter: &Message,
+) {
+    writer.described(PROPERTIES).list(|fields| {
+        let mut sent = sections.properties.clone();
+        fields.optional(sent.next(), Writer::encoded); // message-id
+        fields.optional(sent.next(), Writer::encoded); // user-id
+        let queue = letter.headers().destination.as_ref().map(address::format_to);
+        fields.optional(queue.as_deref(), Writer::string);
+        for field in sent.skip(1) {
+            fields.encoded(field);
+        }
+    });
+    writer.described(APPLICATION_PROPERTIES).map(|map| {
+        for item in sections.application_properties.clone() {
+            map.encoded(item);
+        }
+        for (name, item) in added.iter().filter(|(name, item)| is_application_property(name, item)) {
+            map.string(name);
+            value::encode(map, item);
+        }
+    });
+}
+
+/// Returns whether AMQP has no field of its own for a property, and JMS clients can read its value.
+fn is_application_property(name: &str, item: &JmsValue) -> bool {
+    // ActiveMQ's client can set nested maps and characters as properties, which JMS does not allow.
+    !matches!(name, USER_ID | Properties::CONTENT_TYPE | GROUP_ID | GROUP_SEQUENCE)
+        && !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_))
 }
 
 /// Returns whether the sender's application properties are still true, and the broker has added only its own.
@@ -97,16 +145,24 @@ fn has_same_application_properties(
 }
 
 /// Writes the sender's message annotations, plus an annotation for each property that the broker added or
-/// changed, such as the dead-letter cause. The broker cannot send these as properties, because AMQP forbids
+/// changed, such as the verified sender. The broker cannot send these as properties, because AMQP forbids
 /// changes to the bare message, which includes the properties.
-fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Properties, current: &Properties) {
-    let added: BTreeMap<_, _> =
-        current.iter().filter(|&(name, item)| name == USER_ID || original.get(name) != Some(item)).collect();
+fn annotate(
+    writer: &mut Writer<'_>,
+    sections: &Sections<'_>,
+    added: &BTreeMap<&str, &JmsValue>,
+    current: &Properties,
+    is_dead_letter: bool,
+) {
     if added.is_empty() && sections.encoded_annotations.is_empty() {
         return;
     }
     writer.described(ANNOTATIONS).map(|map| {
         for (key, item) in sections.annotations.clone().entries() {
+            // Without this annotation, JMS clients take the kind of destination from their consumer.
+            if is_dead_letter && key.value().text() == Some(DESTINATION_ANNOTATION) {
+                continue;
+            }
             // A consumer that forwards the message must not schedule it again.
             let is_spent = incoming::SCHEDULING_ANNOTATIONS.iter().any(|&(annotation, property)| {
                 key.value().text() == Some(annotation) && current.get(property).is_none()
@@ -175,11 +231,7 @@ fn convert(buffer: &mut Vec<u8>, message: &Message) {
         fields.optional(group_sequence.map(i32::cast_unsigned), Writer::uint);
     });
 
-    let excluded = [USER_ID, Properties::CONTENT_TYPE, GROUP_ID, GROUP_SEQUENCE];
-    // ActiveMQ's client can set nested maps and characters as properties, which JMS does not allow.
-    let is_legal = |item: &JmsValue| !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_));
-    let mut remaining =
-        properties.iter().filter(|(name, item)| !excluded.contains(name) && is_legal(item)).peekable();
+    let mut remaining = properties.iter().filter(|(name, item)| is_application_property(name, item)).peekable();
     if remaining.peek().is_some() {
         value::encode_map(writer.described(APPLICATION_PROPERTIES), remaining);
     }

@@ -134,11 +134,22 @@ impl<'a> Sections<'a> {
         copy.into_boxed_slice()
     }
 
+    /// Like [`Self::write_immutable`], but appends only the body and what follows it.
+    pub(super) fn write_from_body(&self, buffer: &mut Vec<u8>, content: &[u8]) {
+        let from_body = self.encoded_body.len() + self.footer_bytes;
+        self.write_from(self.immutable.len() - from_body, buffer, content);
+    }
+
     /// Appends the bare message and the footer to `buffer`. If the body is a single string or binary value,
     /// writes `content` in place of its content.
     pub(super) fn write_immutable(&self, buffer: &mut Vec<u8>, content: &[u8]) {
-        let Some(body) = self.verbatim_body() else { return buffer.extend_from_slice(self.immutable) };
-        let (bare, footer) = self.immutable.split_at(self.immutable.len() - self.footer_bytes);
+        self.write_from(0, buffer, content);
+    }
+
+    fn write_from(&self, offset: usize, buffer: &mut Vec<u8>, content: &[u8]) {
+        let bytes = &self.immutable[offset..];
+        let Some(body) = self.verbatim_body() else { return buffer.extend_from_slice(bytes) };
+        let (bare, footer) = bytes.split_at(bytes.len() - self.footer_bytes);
         buffer.extend_from_slice(&bare[..bare.len() - body.as_bytes().len()]);
         write_with_content(buffer, body, content);
         buffer.extend_from_slice(footer);

@@ -126,7 +126,11 @@ class Scenarios(unittest.TestCase):
         dead_letters = self.receiver("DLQ." + self.queue)
         self.assertEqual([(m.body, m.delivery_count) for m, _ in drain(receiver)], [("failed", 1), ("released", 0)])
         self.assertEqual(dead_letters.receive().body, "undeliverable")
-        self.assertIn("unknown customer", dead_letters.receive().annotations["x-opt-dlqDeliveryFailureCause"])
+        letter = dead_letters.receive()
+        self.assertIn("unknown customer", letter.annotations["x-opt-dlqDeliveryFailureCause"])
+        self.assertIn("unknown customer", letter.properties["dlqDeliveryFailureCause"])
+        self.assertEqual(letter.properties["dlqOriginalDestination"], "queue://" + self.queue)
+        self.assertEqual((letter.address, letter.body), ("DLQ." + self.queue, "rejected"))
         receiver.close()
         self.assertEqual(consume(self.receiver(self.queue)), ["released", "failed", "unsettled"])
 
