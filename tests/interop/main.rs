@@ -30,6 +30,7 @@ mod service_console;
 mod soap;
 mod suite;
 mod test_broker;
+mod tolerance;
 mod udp;
 mod web;
 mod xa;

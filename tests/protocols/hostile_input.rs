@@ -55,11 +55,10 @@ fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
         (Stomp, send("content-length:-1\n\n"), "a number of bytes"),
         (Stomp, send("content-length:1\n\nab\0"), "does not end with NUL"),
         (Stomp, send(&("a:b\n".repeat(2_000) + "\n\0")), "more than 1000 headers"),
-        (Stomp, send(&format!("amq-msg-type:stream\n\n{nested}\0")), "recursion limit"),
-        (Stomp, b"SEND\n\xff:\n\n\0".into(), "not valid UTF-8"),
+        (Stomp, send(&format!("amq-msg-type:stream\n\n{nested}\0DISCONNECT\n\n\0")), "recursion limit"),
         (
             Stomp,
-            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0", "(".repeat(9_000)).into(),
+            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0DISCONNECT\n\n\0", "(".repeat(9_000)).into(),
             "nesting",
         ),
         (WebSocket, [ENDLESS_FRAME, b"CONNECT\n\n", flood.as_bytes()].concat(), "limit of 65536 bytes"),

@@ -34,6 +34,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "bitronix_recovers_after_activemq_is_killed",
     "java_test_suite_passes_against_activemq",
     "java_test_suite_passes_against_an_in_memory_broker_with_the_activemq_preset",
+    "many_rounds_of_odd_input_find_no_further_difference_from_activemq",
     "random_selectors_evaluate_to_the_same_result_as_in_activemq",
     "translated_configuration_routes_and_authorizes_as_the_original_does",
     // Each pair of protocols.

@@ -95,6 +95,13 @@ async fn subscription_options_and_packet_size_decide_what_a_client_receives() {
     other.publish(Publish { retain: true, ..publish("a", QoS::AtLeastOnce, "live") }).await;
     assert!(!device.receive("live").await.retain);
 
+    // An acknowledgement can report a message that cannot be stored, so the connection stays open.
+    other.send(Packet::Publish(Box::new(publish("a\tb", QoS::AtLeastOnce, "tab")))).await;
+    let Packet::PublishAck(refusal) = other.next().await else { panic!("expected PUBACK") };
+    assert_eq!(refusal.reason_code, rmqtt_codec::v5::PublishAckReason::TopicNameInvalid);
+    other.publish(publish("a", QoS::AtLeastOnce, "next")).await;
+    device.receive("next").await;
+
     other.publish(publish("a/+", QoS::AtMostOnce, "wildcard")).await;
     let Packet::Disconnect(refusal) = other.next().await else { panic!("expected DISCONNECT") };
     assert_eq!(refusal.reason_code, DisconnectReasonCode::TopicNameInvalid);

@@ -14,7 +14,7 @@ use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason, QoS};
 
 use crate::codec::Codec;
-use crate::error::Result;
+use crate::error::{Code, Error, Result};
 use crate::link::{Link, Operation, StateKey};
 use crate::message::Publisher;
 
@@ -34,6 +34,8 @@ struct Response {
     packet_id: NonZeroU16,
     /// The topic of a `PUBLISH`.
     topic: Option<Destination>,
+    /// Why a `PUBLISH` was not submitted to the broker.
+    refusal: Option<Box<Error>>,
     /// `None` until the broker has answered.
     outcome: Option<Result>,
 }
@@ -85,7 +87,10 @@ impl Inbound {
     }
 
     pub(crate) fn publish(&mut self, publish: &Publish, link: &mut Link) -> Result {
-        let mut message = self.publisher.decode(publish, link.upstream.now())?;
+        let mut message = match self.publisher.decode(publish, link.upstream.now()) {
+            Ok(message) => message,
+            Err(error) => return self.refuse(publish, error, link),
+        };
         let topic = message.headers().destination.as_ref();
         let operation = match publish.packet_id {
             None => Operation::Publish,
@@ -110,6 +115,20 @@ impl Inbound {
         Ok(())
     }
 
+    /// Answers a well-formed packet whose message cannot be stored as if the broker had rejected it.
+    fn refuse(&mut self, publish: &Publish, error: Error, link: &mut Link) -> Result {
+        let (Some(id), Code::InvalidTopic | Code::InvalidPayload) = (publish.packet_id, error.code) else {
+            return Err(error);
+        };
+        let kind = if publish.qos == QoS::AtLeastOnce { Kind::Ack } else { Kind::Received };
+        let operation = self.enqueue(kind, id, None);
+        if let Some(response) = self.responses.back_mut() {
+            response.refusal = Some(Box::new(error));
+        }
+        respond_in_turn(operation, link);
+        Ok(())
+    }
+
     /// Handles `PUBREL`.
     pub(crate) fn release(&mut self, id: NonZeroU16, link: &mut Link) {
         let is_known = self.received.remove(&id);
@@ -123,7 +142,7 @@ impl Inbound {
     }
 
     fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16, topic: Option<&Destination>) -> Operation {
-        self.responses.push_back(Response { kind, packet_id, topic: topic.cloned(), outcome: None });
+        self.responses.push_back(Response { kind, packet_id, topic: topic.cloned(), refusal: None, outcome: None });
         Operation::Respond(self.first_response + self.responses.len() as u64 - 1)
     }
 
@@ -131,7 +150,7 @@ impl Inbound {
     /// learn of a failure only from the end of its connection. No later response is then sent.
     pub(crate) fn complete(&mut self, number: u64, outcome: Result, codec: &mut Codec) -> Result {
         if let Some(response) = self.responses.get_mut((number - self.first_response) as usize) {
-            response.outcome = Some(outcome);
+            response.outcome = Some(response.refusal.take().map_or(outcome, |error| Err(*error)));
         }
         while let Some(Response { kind, packet_id, outcome: Some(outcome), .. }) = self.responses.front() {
             let (kind, packet_id) = (*kind, *packet_id);

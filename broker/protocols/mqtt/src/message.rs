@@ -48,6 +48,8 @@ impl Publisher {
 
     /// Builds the message. It shares no memory with the packet, which would keep a read buffer alive.
     pub(crate) fn decode(&mut self, publish: &Publish, now: Timestamp) -> Result<Message> {
+        // A packet defines its alias even if its payload is refused.
+        let destination = self.topic_of(publish)?;
         let properties = publish.properties.as_ref();
         let body = if properties.is_some_and(|it| it.is_utf8_payload) {
             let Ok(text) = str::from_utf8(&publish.payload) else {
@@ -63,7 +65,7 @@ impl Publisher {
             message.properties_mut_unchecked().set_unchecked(RETAIN, Value::Boolean(true));
         }
         let headers = message.headers_mut();
-        headers.destination = Some(self.topic_of(publish)?);
+        headers.destination = Some(destination);
         headers.timestamp = now;
         if publish.qos == QoS::AtMostOnce {
             headers.delivery_mode = DeliveryMode::NonPersistent;
@@ -97,6 +99,8 @@ impl Publisher {
                 ));
             }
             if !name.is_empty() {
+                // If the name is refused, the alias must not keep naming its earlier topic.
+                self.aliases.remove(&alias);
                 self.aliases.insert(alias, topic::parse_name(name)?);
             }
             let unknown = || Error::new(Code::ProtocolError, format!("topic alias {alias} is not defined"));

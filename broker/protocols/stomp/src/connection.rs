@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::handshake;
 use crate::input::Input;
 use crate::options::StompOptions;
-use crate::receipts::{Receipts, Request};
+use crate::receipts::{Kind, Receipts, Request};
 use crate::session::Session;
 
 pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream: Stream, client: &Client) {
@@ -34,7 +34,7 @@ pub(crate) async fn serve(broker: &BrokerContext, options: &StompOptions, stream
             let mut connection = Connection {
                 session: Session::new(upstream, broker.network.clone(), encoder.version),
                 driver: Driver::new(Pending::in_order(), limits, broker.provider.clock()),
-                receipts: Receipts::default(),
+                receipts: Receipts::new(client.address()),
                 writer: &mut writer,
                 encoder: &mut encoder,
                 client,
@@ -81,15 +81,19 @@ impl Connection<'_> {
         self.driver.charge_to(&self.client.budget());
         self.writer.charge_to(self.client.budget(), self.driver.limits().stall_timeout);
         let mut interruption = pin!(interruption(self.client));
+        let mut is_paused = false;
         loop {
-            while let Some(raw) = input.next_buffered()? {
+            while !is_paused && let Some(raw) = input.next_buffered()? {
                 let frame = raw.parse(self.encoder.version)?;
-                let receipt = frame.get("receipt");
                 if frame.command == "DISCONNECT" {
                     self.session.record_disconnect();
-                    return Ok(receipt.map(str::to_owned));
+                    return Ok(frame.get("receipt").map(str::to_owned));
                 }
-                self.submit(&frame, raw.size()).await.map_err(|error| error.with_receipt(receipt))?;
+                if let Err(error) = self.submit(&frame, raw.size()).await {
+                    self.refuse(&frame, raw.size(), error);
+                    // An `ERROR` can be many times as large as the frame that causes it.
+                    is_paused = !self.driver.may_continue(self.encoder.buffer.len());
+                }
                 self.confirm_completed()?;
                 self.driver.pace().await;
             }
@@ -102,7 +106,7 @@ impl Connection<'_> {
                 self.writer.start_batch(&mut self.encoder.buffer);
             }
 
-            let demand = Demand::Input { assembled: 0 };
+            let demand = if is_paused { Demand::Memory(0) } else { Demand::Input { assembled: 0 } };
             let output = Output::Writer(self.writer, &mut self.encoder.buffer);
             let has_unacked = || self.session.has_unacked();
             tokio::select! {
@@ -110,12 +114,13 @@ impl Connection<'_> {
                 Some(item) = inbound.recv() => self.session.receive(item)?,
                 event = self.driver.next(&mut input.reader, demand, output, has_unacked) => match event {
                     Ok(Event::Completed(request, outcome)) => {
-                        self.receipts.confirm(&request, outcome, self.encoder)?;
+                        self.receipts.confirm(request, outcome, self.encoder)?;
                         self.confirm_completed()?;
                     }
+                    Ok(Event::Input) => is_paused = false,
                     Ok(Event::HeartbeatDue) => self.encoder.heartbeat(),
                     // A client that cannot be written to may have sent messages that the broker has not read yet.
-                    Ok(Event::Input | Event::Writable | Event::Idle) | Err(driver::Error::Write(_)) => {}
+                    Ok(Event::Writable | Event::Idle) | Err(driver::Error::Write(_)) => {}
                     Err(error) => return input.check_disconnect(&error).map(|()| None),
                 },
             }
@@ -123,8 +128,8 @@ impl Connection<'_> {
     }
 
     async fn submit(&mut self, frame: &Frame<'_>, frame_bytes: usize) -> Result {
-        let (receipt, is_send) = (frame.get("receipt"), frame.command == "SEND");
-        let (outcome, cost) = if is_send {
+        let (receipt, kind) = (frame.get("receipt"), self.kind_of(frame));
+        let (outcome, cost) = if kind == Kind::Send {
             let (outcome, cost) = self.session.send(frame).await?;
             (outcome, Cost { bytes: cost.bytes + receipt.map_or(0, str::len), ..cost })
         } else {
@@ -135,19 +140,40 @@ impl Connection<'_> {
                 None => return Ok(()),
             }
         };
-        self.driver.track(Request { receipt: receipt.map(str::to_owned), is_send }, outcome, cost);
+        self.driver.track(Request { receipt: receipt.map(str::to_owned), kind, refusal: None }, outcome, cost);
         Ok(())
+    }
+
+    /// Answers `frame` with `error`, after the frames before it.
+    fn refuse(&mut self, frame: &Frame<'_>, frame_bytes: usize, error: Error) {
+        self.session.fail_transaction(frame, &error);
+        let cost = Cost { bytes: frame_bytes + error.message.len(), ..Cost::default() };
+        let request = Request {
+            receipt: frame.get("receipt").map(str::to_owned),
+            kind: self.kind_of(frame),
+            refusal: Some(Box::new(error)),
+        };
+        self.driver.track(request, Receipt::ready(Ok(Confirmation::Done)), cost);
+    }
+
+    fn kind_of(&self, frame: &Frame<'_>) -> Kind {
+        match frame.command {
+            "SEND" => Kind::Send,
+            "ACK" | "NACK" => Kind::Settlement,
+            "COMMIT" if self.session.has_settlements(frame) => Kind::Settlement,
+            _ => Kind::Other,
+        }
     }
 
     fn confirm_completed(&mut self) -> Result {
         while let Some((request, outcome)) = self.driver.try_next_completed() {
-            self.receipts.confirm(&request, outcome, self.encoder)?;
+            self.receipts.confirm(request, outcome, self.encoder)?;
         }
         Ok(())
     }
 
     /// Requeues the unacknowledged messages, waits for the broker to confirm the client's outstanding frames,
-    /// and closes the provider connection. If any of those frames fails, returns the first error.
+    /// and closes the provider connection. Returns the first error that would have ended the connection.
     ///
     /// `has_error` indicates that the connection is closing because of an error, in which case the wait has a
     /// timeout.
@@ -170,7 +196,7 @@ impl Connection<'_> {
             tokio::select! {
                 biased;
                 Some((request, outcome)) = driver.next_completed() => {
-                    errors.extend(receipts.confirm(&request, outcome, encoder).err());
+                    errors.extend(receipts.confirm(request, outcome, encoder).err());
                 }
                 () = clock.sleep(patience), if has_timeout && closed.is_none() => closed = Some(session.close()),
                 _ = interruption(client), if closed.is_none() => closed = Some(session.close()),

@@ -7,8 +7,7 @@ use corriere_net::mapping::MappingError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// An error that is reported to the client in an `ERROR` frame. STOMP requires the server to close the
-/// connection after that frame.
+/// An error that is reported to the client in an `ERROR` frame.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 // The message may quote the client, and this form is logged.
 #[error("{}", Escaped(.message))]
@@ -30,10 +29,6 @@ impl Error {
 
     pub(crate) fn silent(message: impl Into<String>) -> Self {
         Self { is_silent: true, ..Self::new(message) }
-    }
-
-    pub(crate) fn with_receipt(self, receipt: Option<&str>) -> Self {
-        Self { receipt: receipt.map(str::to_owned), ..self }
     }
 }
 

@@ -61,9 +61,27 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
     message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
     // In reverse order, the first value of a repeated header overwrites the other values.
     for (name, value) in frame.headers().rev().filter(|(name, _)| !is_frame_header(name)) {
-        mapping::set_header(&mut message, name, value)?;
+        if !mapping::is_reserved_header(name) {
+            mapping::set_header(&mut message, name, nearest_valid(name, value))?;
+        }
     }
     Ok(message)
+}
+
+/// Replaces a value that ActiveMQ accepts although it is out of range.
+fn nearest_valid<'a>(name: &str, value: &'a str) -> &'a str {
+    match name {
+        "priority" => match value.trim().parse::<i64>() {
+            Ok(..0) => "0",
+            Ok(10..) => "9",
+            _ => value,
+        },
+        "expires" if value.trim().parse::<i64>().is_ok_and(i64::is_negative) => "0",
+        // In doubt, the message is kept.
+        "persistent" if ["false", "no", "0", ""].iter().any(|it| it.eq_ignore_ascii_case(value)) => "false",
+        "persistent" => "true",
+        _ => value,
+    }
 }
 
 /// Writes the headers and the body of `message` to a `MESSAGE` frame, and finishes the frame.

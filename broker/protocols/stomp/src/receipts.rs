@@ -1,5 +1,7 @@
 //! Answers the client's frames when the broker confirms their commands.
 
+use std::net::SocketAddr;
+
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DiscardReason};
 use corriere_net::driver::Outcome;
@@ -8,40 +10,82 @@ use crate::codec::Encoder;
 use crate::error::{Error, Result};
 
 /// A client frame whose result is pending. Results are reported in frame order, because a `RECEIPT` also confirms
-/// all earlier frames.
+/// the earlier frames that have had no `ERROR`.
 #[derive(Debug)]
 pub(crate) struct Request {
     /// The frame's `receipt` header.
     pub(crate) receipt: Option<String>,
-    pub(crate) is_send: bool,
+    pub(crate) kind: Kind,
+    /// Why the frame was not submitted to the broker.
+    pub(crate) refusal: Option<Box<Error>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Send,
+    /// Settles messages. If the broker fails to do that, only the end of the connection has them delivered again.
+    Settlement,
+    Other,
+}
+
+#[derive(Debug)]
 pub(crate) struct Receipts {
+    peer: SocketAddr,
+    has_refused: bool,
     has_failed: bool,
 }
 
 impl Receipts {
-    /// Encodes the `RECEIPT` for a completed request, unless it asked for none or an earlier request has failed.
-    pub(crate) fn confirm(&mut self, request: &Request, outcome: Outcome, encoder: &mut Encoder) -> Result {
-        if request.is_send
-            && let Err(ProviderError::InvalidDestination { destination, .. }) = &outcome
-            && destination.parse::<Destination>().is_ok_and(|it| it.is_temporary())
-        {
-            // The requester has left. An `ERROR` would disconnect the responder before it acknowledges the request.
-            DiscardReason::TemporaryDeleted.record(destination, 1);
-        } else if let Err(error) = outcome {
-            if request.is_send && request.receipt.is_none() {
-                DiscardReason::SendFailed.count(1);
+    pub(crate) fn new(peer: SocketAddr) -> Self {
+        Self { peer, has_refused: false, has_failed: false }
+    }
+
+    /// Encodes the `RECEIPT` or the `ERROR` for a completed request. Fails instead if the connection must end, and then
+    /// encodes no more receipts.
+    ///
+    /// STOMP 1.2 ends a connection after any `ERROR`. ActiveMQ does not, and relays such as Spring's rely on that: they
+    /// send the messages of a whole application over one connection.
+    pub(crate) fn confirm(&mut self, request: Request, outcome: Outcome, encoder: &mut Encoder) -> Result {
+        let Request { receipt, kind, refusal } = request;
+        let (error, is_fatal) = match (refusal, outcome) {
+            (Some(error), _) => (*error, false),
+            (None, Err(error)) if kind != Kind::Send || !discard_late_reply(&error) => {
+                (Error::from(error), kind == Kind::Settlement)
             }
+            (None, _) => {
+                if let Some(id) = &receipt
+                    && !self.has_failed
+                {
+                    encoder.receipt(id);
+                }
+                return Ok(());
+            }
+        };
+        if kind == Kind::Send && receipt.is_none() {
+            DiscardReason::SendFailed.count(1);
+        }
+        let error = Error { receipt, ..error };
+        if is_fatal || error.is_silent {
             self.has_failed = true;
-            return Err(Error::from(error).with_receipt(request.receipt.as_deref()));
+            return Err(error);
         }
-        if let Some(id) = &request.receipt
-            && !self.has_failed
-        {
-            encoder.receipt(id);
+        if std::mem::replace(&mut self.has_refused, true) {
+            tracing::debug!(peer = %self.peer, %error, "refused a STOMP frame");
+        } else {
+            tracing::warn!(peer = %self.peer, %error, "refused a STOMP frame; further ones are logged at debug level");
         }
+        encoder.error(&error);
         Ok(())
     }
+}
+
+/// Counts a send to the temporary destination of a requester that has left, which is an ordinary race and no error.
+/// Returns whether `error` reports such a send.
+fn discard_late_reply(error: &ProviderError) -> bool {
+    let ProviderError::InvalidDestination { destination, .. } = error else { return false };
+    let is_late = destination.parse::<Destination>().is_ok_and(|it| it.is_temporary());
+    if is_late {
+        DiscardReason::TemporaryDeleted.record(destination, 1);
+    }
+    is_late
 }

@@ -285,6 +285,10 @@ impl Drain {
 
     async fn move_queue(&mut self, name: &Arc<str>, survey: &Survey) -> Result<()> {
         let part = Part::Queue(Arc::clone(name));
+        // Half of a surrogate pair is read as U+FFFD, so an earlier pass has opened another queue with a name like this.
+        let namesakes = survey.queues.iter().filter(|other| *other == name);
+        let is_ambiguous = name.contains(char::REPLACEMENT_CHARACTER) && namesakes.count() > 1;
+        ensure!(!is_ambiguous, "the name is not valid Unicode");
         let section = Record::Queue { name: str::to_owned(name), paused: false };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {

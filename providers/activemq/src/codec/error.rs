@@ -65,8 +65,8 @@ pub enum DecodeErrorKind {
         /// The invalid byte.
         byte: u8,
     },
-    /// A string is not valid modified UTF-8 or contains an unpaired surrogate.
-    #[error("invalid modified UTF-8 or unpaired surrogate")]
+    /// A string is neither modified nor standard UTF-8.
+    #[error("invalid modified UTF-8")]
     Text,
     /// A required field is null.
     #[error("required field is null")]

@@ -101,7 +101,7 @@ fn decode_error_reports_field_and_offset() {
         error.to_string(),
         format!(
             "MessageDispatch.message.message_id.producer_id.connection_id, byte {at}: invalid \
-             modified UTF-8 or unpaired surrogate"
+             modified UTF-8"
         )
     );
     let error = format.decode(&Bytes::new()).unwrap_err();

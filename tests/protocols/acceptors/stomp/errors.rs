@@ -1,4 +1,4 @@
-//! Tests that an invalid STOMP request produces an `ERROR` frame and closes the connection.
+//! Tests that an invalid STOMP request produces an `ERROR` frame, and when that ends the connection.
 
 use corriere_broker::BrokerConfig;
 use corriere_core::DiscardReason;
@@ -8,7 +8,7 @@ use crate::acceptors::clients::Peer;
 use crate::acceptors::server::Server;
 
 #[tokio::test]
-async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
+async fn refused_frame_is_answered_in_turn_and_the_connection_stays_open() {
     let server = Server::start("stomp", "").await;
     for (head, expected) in [
         ("PUBLISH", "unknown command `PUBLISH`"),
@@ -16,10 +16,7 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         ("SEND", "requires the `destination` header"),
         ("SEND\ndestination:/queue/", "name is empty"),
         ("SEND\ndestination:/queue/a.*", "only consumers can use wildcards"),
-        ("SEND\ndestination:q\nh:\\t", "undefined escape"),
-        ("SEND\ndestination:q\npriority:10", "expected 0 to 9"),
-        ("SEND\ndestination:q\npersistent:yes", "expected `true` or `false`"),
-        ("SEND\ndestination:q\nJMS_AMQP_SECTIONS:x", "not allowed"),
+        ("SEND\ndestination:q\npriority:high", "expected 0 to 9"),
         ("SEND\ndestination:q\ntransformation:jms-map-xml", "not supported"),
         ("SEND\ndestination:q\ntransaction:t", "transaction `t` not found"),
         ("BEGIN\ntransaction:open", "already begun"),
@@ -42,8 +39,55 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         .await;
         assert_eq!(peer.read().await.header("receipt-id"), "1");
         peer.read().await.expect("ERROR", expected);
-        assert_eq!(peer.rest().await, "\n");
+        assert_eq!(peer.read().await.expect("RECEIPT", "").header("receipt-id"), "2");
     }
+}
+
+#[tokio::test]
+async fn each_of_many_refused_frames_gets_its_error() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.write("ACK\n\n\0".repeat(10_000)).await;
+    for _ in 0..10_000 {
+        peer.read().await.expect("ERROR", "requires the `id` header");
+    }
+    peer.send("q", &["order"]).await;
+}
+
+#[tokio::test]
+async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_message_returns() {
+    let server = Server::start("stomp", "").await;
+    // The acceptor refuses the first send, and the broker the second.
+    for refused in ["out\npriority:high", "out.*"] {
+        let mut peer = Peer::stomp(server.url()).await;
+        peer.send("in", &["order"]).await;
+        peer.subscribe("in\nack:client").await;
+        let order = peer.message("order").await;
+        for is_settling in [false, true] {
+            peer.request("BEGIN\ntransaction:t").await;
+            peer.send("out\ntransaction:t", &["invoice"]).await;
+            if is_settling {
+                peer.settle("ACK\ntransaction:t", &order).await;
+            }
+            peer.exchange(&format!("SEND\ntransaction:t\ndestination:{refused}"), "").await.expect("ERROR", "");
+            peer.exchange("COMMIT\ntransaction:t", "").await.expect("ERROR", "rolled back");
+        }
+        assert_eq!(peer.rest().await, "\n");
+        assert_eq!(server.stats("out").enqueued, 0);
+
+        let mut peer = Peer::stomp(server.url()).await;
+        peer.subscribe("in").await;
+        assert_eq!(peer.message("order").await.header("redelivered"), "true");
+        peer.request("DISCONNECT").await;
+    }
+}
+
+#[tokio::test]
+async fn connection_ends_if_a_frame_has_no_recognisable_end() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.exchange("SEND\ndestination:q\ncontent-length:1", "ab").await.expect("ERROR", "does not end with NUL");
+    assert_eq!(peer.rest().await, "\n");
 }
 
 #[tokio::test]

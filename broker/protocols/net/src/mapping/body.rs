@@ -69,7 +69,7 @@ impl FromStr for BodyType {
 }
 
 /// Converts the bytes that a client sent into a body. The bytes are copied, so that a queued message does not
-/// keep a read buffer alive.
+/// keep a read buffer alive. Text that is not UTF-8 becomes a bytes body, which preserves it.
 ///
 /// # Errors
 /// Fails if the bytes are not a valid representation of `body_type`.
@@ -77,9 +77,10 @@ pub fn decode_body(body_type: BodyType, bytes: &[u8]) -> Result<Body, MappingErr
     let body = match body_type {
         BodyType::Empty if bytes.is_empty() => Ok(Body::Empty),
         BodyType::Empty => Err("the message has content".to_owned()),
-        BodyType::Text => str::from_utf8(bytes)
-            .map(|text| Body::Text(Some(text.into())))
-            .map_err(|error| format!("{error}; set `{}` to `bytes` for binary data", BodyType::HEADER)),
+        BodyType::Text => match str::from_utf8(bytes) {
+            Ok(text) => Ok(Body::Text(Some(text.into()))),
+            Err(_) => Ok(Body::bytes(bytes.to_vec())),
+        },
         BodyType::Bytes => Ok(Body::bytes(bytes.to_vec())),
         BodyType::Object => Ok(Body::Object(ObjectBody::new(bytes.to_vec()))),
         BodyType::Map | BodyType::Stream => decode_json(body_type, bytes),
@@ -194,7 +195,6 @@ mod tests {
     fn body_that_is_invalid_for_its_type_is_rejected() {
         for (body_type, bytes) in [
             (BodyType::Empty, &b"x"[..]),
-            (BodyType::Text, b"\xff"),
             (BodyType::Map, br#"{"a":{}}"#),
             (BodyType::Map, b"[]"),
             (BodyType::Stream, b"[[256]]"),

@@ -16,6 +16,12 @@ pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 /// The prefix of the OpenWire properties that describe the original encoding of an AMQP message.
 const AMQP_PREFIX: &str = "JMS_AMQP_";
 
+/// Returns whether [`set_header`] refuses `name` with any value.
+#[must_use]
+pub fn is_reserved_header(name: &str) -> bool {
+    name.is_empty() || name.starts_with(AMQP_PREFIX)
+}
+
 /// Sets the JMS header that corresponds to the STOMP header `name`. Any other name becomes a string property.
 ///
 /// # Errors
@@ -47,7 +53,7 @@ pub fn set_header(message: &mut Message, name: &str, value: &str) -> Result<(), 
             let sequence = Value::Int(parse_value(name, value, "an integer")?);
             message.properties_mut_unchecked().set_unchecked(name, sequence);
         }
-        _ if name.is_empty() || name.starts_with(AMQP_PREFIX) => {
+        _ if is_reserved_header(name) => {
             return Err(MappingError(format!("`{}` is not allowed as a property name", excerpt(name))));
         }
         _ => message.properties_mut_unchecked().set_unchecked(name, value.into()),

@@ -1,5 +1,7 @@
 //! Splits a byte stream into frames.
 
+use std::sync::OnceLock;
+
 use bytes::{Buf, BytesMut};
 use corriere_net::mapping::{MAX_HEADER_BYTES, excerpt, parse_value};
 use corriere_net::{SMALL_FRAME_BYTES, detect_protocol};
@@ -63,7 +65,7 @@ impl FrameDecoder {
             *buffer = BytesMut::from(&buffer[..]);
         }
         self.progress = Progress::default();
-        Ok(Some(RawFrame { bytes, body_offset }))
+        Ok(Some(RawFrame { bytes, body_offset, repaired_head: OnceLock::new() }))
     }
 
     /// Returns the offset of the body as soon as all headers have arrived.

@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
-use corriere_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_value};
+use corriere_net::mapping::{MAX_HEADERS, MappingError, parse_value};
 
 use crate::error::{Error, Result};
 
@@ -35,6 +36,8 @@ pub(crate) struct RawFrame {
     /// The bytes of the frame, without the terminating NUL.
     pub(super) bytes: Bytes,
     pub(super) body_offset: usize,
+    /// The headers with U+FFFD in the place of what is not UTF-8, if there is any such thing.
+    pub(super) repaired_head: OnceLock<String>,
 }
 
 impl RawFrame {
@@ -45,7 +48,10 @@ impl RawFrame {
     /// Parses the frame. A `CONNECT` frame is never escaped, so callers parse it as version 1.0.
     pub(crate) fn parse(&self, version: Version) -> Result<Frame<'_>> {
         let (head, body) = self.bytes.split_at(self.body_offset);
-        let head = str::from_utf8(head).map_err(|_| Error::new("frame headers are not valid UTF-8"))?;
+        let head = match str::from_utf8(head) {
+            Ok(text) => text,
+            Err(_) => self.repaired_head.get_or_init(|| String::from_utf8_lossy(head).into_owned()).as_str(),
+        };
         let mut lines = head.lines().take_while(|line| !line.is_empty());
         let mut frame =
             Frame { command: lines.next().unwrap_or_default(), headers: Vec::with_capacity(8), body };
@@ -53,10 +59,8 @@ impl RawFrame {
             if frame.headers.len() == MAX_HEADERS {
                 return Err(Error::new(format!("frame has more than {MAX_HEADERS} headers")));
             }
-            let Some((name, value)) = line.split_once(':') else {
-                return Err(Error::new(format!("header `{}` has no colon", excerpt(line))));
-            };
-            frame.headers.push((unescape(name, version)?, unescape(value, version)?));
+            let (name, value) = line.split_once(':').unwrap_or((line, ""));
+            frame.headers.push((unescape(name, version), unescape(value, version)));
         }
         // STOMP 1.0 clients pad values with spaces. In later versions, the spaces belong to the value.
         if version == Version::V1_0 && frame.get("accept-version").is_none() {
@@ -107,27 +111,24 @@ impl Frame<'_> {
     }
 }
 
-fn unescape(text: &str, version: Version) -> Result<Cow<'_, str>> {
+/// As in ActiveMQ, a backslash that starts no escape sequence stands for itself.
+fn unescape(text: &str, version: Version) -> Cow<'_, str> {
     if version == Version::V1_0 || !text.contains('\\') {
-        return Ok(text.into());
+        return text.into();
     }
-    let (mut unescaped, mut characters) = (String::with_capacity(text.len()), text.chars());
-    while let Some(character) = characters.next() {
-        unescaped.push(match character {
-            '\\' => match characters.next() {
-                Some('\\') => '\\',
-                Some('c') => ':',
-                Some('n') => '\n',
-                Some('r') if version == Version::V1_2 => '\r',
-                _ => {
-                    return Err(Error::new(format!(
-                        "undefined escape sequence in header `{}`",
-                        excerpt(text)
-                    )));
-                }
-            },
-            other => other,
-        });
+    let (mut unescaped, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((plain, escape)) = rest.split_once('\\') {
+        let (character, length) = match escape.bytes().next() {
+            Some(b'\\') => ('\\', 1),
+            Some(b'c') => (':', 1),
+            Some(b'n') => ('\n', 1),
+            Some(b'r') if version == Version::V1_2 => ('\r', 1),
+            _ => ('\\', 0),
+        };
+        unescaped.push_str(plain);
+        unescaped.push(character);
+        rest = &escape[length..];
     }
-    Ok(unescaped.into())
+    unescaped.push_str(rest);
+    unescaped.into()
 }

@@ -9,10 +9,10 @@ fn header_escape_rules_depend_on_the_stomp_version() {
     for (version, written, expected) in [
         (Version::V1_0, r" a\c\t ", Some(r"a\c\t")),
         (Version::V1_1, r" a\c\n\\:", Some(" a:\n\\:")),
-        (Version::V1_1, r"\r", None),
+        (Version::V1_1, r"\r", Some(r"\r")),
         (Version::V1_2, r"\r", Some("\r")),
-        (Version::V1_2, r"\t", None),
-        (Version::V1_2, r"a\", None),
+        (Version::V1_2, r"\t", Some(r"\t")),
+        (Version::V1_2, r"a\", Some(r"a\")),
     ] {
         let raw = decode(format!("\r\n\nSEND\r\nh:{written}\r\nh:second\r\n\r\n\0").as_bytes());
         assert_eq!(raw.parse(version).ok().as_ref().and_then(|frame| frame.get("h")), expected, "{written}");

@@ -24,16 +24,29 @@ pub(super) struct Destinations {
 }
 
 impl Destinations {
-    /// Resolves a name. A temporary destination is created when its alias is first used.
-    pub(super) async fn resolve(&mut self, name: &str, upstream: &Upstream) -> Result<Destination> {
+    /// Resolves the name of a destination to send to. As in ActiveMQ, options such as `?x=1` have no effect.
+    pub(super) async fn target(&mut self, name: &str, upstream: &Upstream) -> Result<Destination> {
         if let Some((_, destination)) = self.recent.as_ref().filter(|(recent, _)| recent == name) {
             return Ok(destination.clone());
         }
-        let Some((_, kind)) = ALIAS_PREFIXES.into_iter().find(|(prefix, _)| name.starts_with(prefix)) else {
-            let destination = parse_destination(name, Queue)?;
-            self.recent = Some((name.to_owned(), destination.clone()));
-            return Ok(destination);
-        };
+        if let Some(kind) = alias_kind(name) {
+            return self.temporary(name, kind, upstream).await;
+        }
+        let destination = parse_destination(name.split_once('?').map_or(name, |(name, _)| name), Queue)?;
+        self.recent = Some((name.to_owned(), destination.clone()));
+        Ok(destination)
+    }
+
+    /// Resolves the name of a destination to subscribe to.
+    pub(super) async fn source(&mut self, name: &str, upstream: &Upstream) -> Result<Destination> {
+        match alias_kind(name) {
+            Some(kind) => self.temporary(name, kind, upstream).await,
+            None => Ok(parse_destination(name, Queue)?),
+        }
+    }
+
+    /// Returns the temporary destination with the alias `name`, which is created on first use.
+    async fn temporary(&mut self, name: &str, kind: DestinationKind, upstream: &Upstream) -> Result<Destination> {
         if let Some(destination) = self.temporaries.get(name) {
             return Ok(destination.clone());
         }
@@ -47,9 +60,24 @@ impl Destinations {
     /// Returns the STOMP name of `destination`, such as `/queue/orders`. For a temporary destination that
     /// this connection created, returns the alias that the client chose.
     pub(super) fn name(&self, destination: &Destination) -> impl Display {
+        let write_single = |f: &mut fmt::Formatter<'_>, single: &Destination| {
+            write!(f, "{}{}", destination_prefix(single.kind()), single.name())
+        };
         fmt::from_fn(move |f| match self.aliases.get(destination) {
             Some(alias) => f.write_str(alias),
-            None => write!(f, "{}{}", destination_prefix(destination.kind()), destination.name()),
+            // A member without a prefix would be a queue when the client sends to this name.
+            None if destination.is_composite() => {
+                for (index, member) in destination.members().enumerate() {
+                    f.write_str(if index == 0 { "" } else { "," })?;
+                    write_single(f, &member)?;
+                }
+                Ok(())
+            }
+            None => write_single(f, destination),
         })
     }
+}
+
+fn alias_kind(name: &str) -> Option<DestinationKind> {
+    ALIAS_PREFIXES.into_iter().find_map(|(prefix, kind)| name.starts_with(prefix).then_some(kind))
 }

@@ -8,7 +8,7 @@ mod subscriptions;
 
 use std::collections::HashMap;
 
-use corriere_core::provider::{AckKind, Cause, Command, Receipt, SendMessage};
+use corriere_core::provider::{AckKind, Cause, Command, ProviderError, Receipt, SendMessage};
 use corriere_core::{SubscriptionId, TransactionId};
 use corriere_net::driver::{Cost, Writer};
 use corriere_net::mapping::excerpt;
@@ -38,6 +38,8 @@ pub(crate) struct Session {
 struct Transaction {
     id: TransactionId,
     settlements: Vec<Settlement>,
+    /// Why a part of the transaction was refused. It then cannot commit.
+    failure: Option<String>,
 }
 
 /// An `ACK` or `NACK` in an open transaction.
@@ -84,7 +86,7 @@ impl Session {
                     frame.require("id")?;
                 }
                 let destination =
-                    self.destinations.resolve(frame.require("destination")?, &self.upstream).await?;
+                    self.destinations.source(frame.require("destination")?, &self.upstream).await?;
                 self.subscriptions.subscribe(frame, destination, &self.upstream).await.map(|()| None)
             }
             "UNSUBSCRIBE" => self.subscriptions.unsubscribe(frame, &self.upstream).map(Some),
@@ -103,9 +105,9 @@ impl Session {
         let mut message = message::decode(frame)?;
         let headers = message.headers_mut();
         headers.destination =
-            Some(self.destinations.resolve(frame.require("destination")?, &self.upstream).await?);
-        if let Some(name) = frame.get("reply-to") {
-            headers.reply_to = Some(self.destinations.resolve(name, &self.upstream).await?);
+            Some(self.destinations.target(frame.require("destination")?, &self.upstream).await?);
+        if let Some(name) = frame.get("reply-to").filter(|name| !name.is_empty()) {
+            headers.reply_to = Some(self.destinations.target(name, &self.upstream).await?);
         }
         // A timeout would lose the message, unless the client waits for a receipt or a commit.
         let timeout =
@@ -113,6 +115,25 @@ impl Session {
         let is_async_send = frame.get("receipt").is_none();
         let cost = Cost { bytes: message.size(), is_async_send, has_no_timeout: timeout.is_some() };
         Ok((self.upstream.send(message, transaction, timeout), cost))
+    }
+
+    /// Keeps the transaction of a refused frame from committing, if it would otherwise be incomplete.
+    pub(crate) fn fail_transaction(&mut self, frame: &Frame<'_>, error: &Error) {
+        let is_missed = match frame.command {
+            "SEND" => true,
+            // A repeated acknowledgement is harmless, but the message of a closed subscription has been requeued.
+            "ACK" | "NACK" => self.subscriptions.has_closed_any(),
+            _ => false,
+        };
+        if is_missed && let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) {
+            transaction.failure.get_or_insert_with(|| excerpt(&error.message));
+        }
+    }
+
+    /// Returns whether the transaction of `frame` has an `ACK` or a `NACK`.
+    pub(crate) fn has_settlements(&self, frame: &Frame<'_>) -> bool {
+        let transaction = frame.get("transaction").and_then(|name| self.transactions.get(name));
+        transaction.is_some_and(|it| !it.settlements.is_empty())
     }
 
     fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
@@ -157,14 +178,20 @@ impl Session {
         }
         self.last_transaction += 1;
         let id = TransactionId::Local(self.last_transaction);
-        self.transactions.insert(name.to_owned(), Transaction { id: id.clone(), settlements: Vec::new() });
+        let transaction = Transaction { id: id.clone(), settlements: Vec::new(), failure: None };
+        self.transactions.insert(name.to_owned(), transaction);
         Ok(self.upstream.submit(Command::Begin { transaction: id }))
     }
 
     /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the client
     /// keeps them and can acknowledge them again.
     fn end(&mut self, name: &str, is_commit: bool) -> Result<Receipt> {
-        let Transaction { id, settlements } =
+        if is_commit && let Some(reason) = self.transactions.get_mut(name).and_then(|it| it.failure.take()) {
+            drop(self.end(name, false));
+            let error = ProviderError::RolledBack { transaction: excerpt(name), reason, is_full: false };
+            return Ok(Receipt::ready(Err(error)));
+        }
+        let Transaction { id, settlements, .. } =
             self.transactions.remove(name).ok_or_else(|| unknown_transaction(name))?;
         let mut nacks = Vec::new();
         for Settlement { subscription, deliveries, nack } in settlements {

@@ -73,7 +73,7 @@ pub(super) fn translate(
         return Err(MappingError::value(PENDING_LIMIT, limit, "0; set `pending_limit` in a policy").into());
     }
     let mode = match frame.get("ack").unwrap_or("auto") {
-        "auto" => Mode::Auto,
+        "auto" | "" => Mode::Auto,
         "client" => Mode::Client,
         "client-individual" => Mode::ClientIndividual,
         other => {
@@ -88,9 +88,9 @@ pub(super) fn translate(
         return Ok((state, Command::Browse { subscription, session, destination, selector }));
     }
     let requested = frame.parsed(PREFETCH, PREFETCH_RANGE)?.or(destination.consumer_prefetch());
-    let prefetch = requested.unwrap_or(DEFAULT_PREFETCH);
-    if !(1..=MAXIMUM_PREFETCH).contains(&prefetch) {
-        return Err(MappingError::value(PREFETCH, &prefetch.to_string(), PREFETCH_RANGE).into());
+    let prefetch = requested.unwrap_or(DEFAULT_PREFETCH).min(MAXIMUM_PREFETCH);
+    if prefetch == 0 {
+        return Err(MappingError::value(PREFETCH, "0", PREFETCH_RANGE).into());
     }
     let state = Subscription::new(subscription, name, destination.clone(), mode, prefetch);
     let subscribe = Subscribe {

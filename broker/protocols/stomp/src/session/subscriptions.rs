@@ -24,6 +24,7 @@ pub(super) struct Subscriptions {
     open: BTreeMap<SubscriptionId, Subscription>,
     by_name: HashMap<String, SubscriptionId>,
     last_id: u64,
+    has_closed_any: bool,
     /// The deliveries that have not been encoded yet. `None` marks the end of a browser's messages.
     waiting: VecDeque<(SubscriptionId, Option<Dispatch>)>,
     /// The subscriptions that have `MESSAGE` frames in the socket write that is in progress.
@@ -60,6 +61,7 @@ impl Subscriptions {
         let closed = subscribe::name(frame).and_then(|name| {
             let id = self.by_name.remove(name)?;
             let mut subscription = self.open.remove(&id)?;
+            self.has_closed_any = true;
             self.waiting.retain(|(it, _)| *it != id);
             // Encoded messages still reach the client, so they must not be requeued in `auto` mode.
             subscription.report_written(upstream);
@@ -90,15 +92,21 @@ impl Subscriptions {
         self.open.values().any(Subscription::has_unacked)
     }
 
+    pub(super) fn has_closed_any(&self) -> bool {
+        self.has_closed_any
+    }
+
     /// Returns whether an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
     pub(super) fn has_closed(&self, frame: &Frame<'_>) -> bool {
-        // The names of closed subscriptions are not kept, so any unknown name counts once there is one.
-        if let Some(name) = frame.get("subscription")
-            && frame.get("id").is_none()
-        {
-            return !self.by_name.contains_key(name) && self.last_id > self.open.len() as u64;
-        }
-        let Some((prefix, _)) = frame.get("id").and_then(|id| id.split_once('-')) else { return false };
+        // The names of closed subscriptions are not kept, so any unknown name or message counts once there is one.
+        let Some(id) = frame.get("id") else {
+            return self.has_closed_any
+                && match frame.get("subscription") {
+                    Some(name) => !self.by_name.contains_key(name),
+                    None => frame.get("message-id").is_some_and(|id| self.locate(id, None).is_none()),
+                };
+        };
+        let Some((prefix, _)) = id.split_once('-') else { return false };
         prefix
             .parse::<u64>()
             .is_ok_and(|id| (1..=self.last_id).contains(&id) && !self.open.contains_key(&SubscriptionId(id)))

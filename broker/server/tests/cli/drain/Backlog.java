@@ -224,7 +224,8 @@ public final class Backlog {
         stream.writeLong(Long.MIN_VALUE);
         stream.writeString("text");
         List<javax.jms.Message> messages = List.of(session.createMessage(), session.createTextMessage(),
-                session.createTextMessage("caff\u00e8 \ud83d\ude00"), bytes, map, stream, session.createObjectMessage(42));
+                session.createTextMessage("caff\u00e8 \ud83d\ude00"), session.createTextMessage("cut \ud83d"),
+                bytes, map, stream, session.createObjectMessage(42));
         for (javax.jms.Message message : messages) {
             message.setJMSCorrelationID("request-1");
             message.setJMSType("order");
@@ -247,7 +248,8 @@ public final class Backlog {
             }
         }
         if (message instanceof TextMessage text) {
-            parts.add(text.getText());
+            // Corriere puts U+FFFD in the place of half a surrogate pair.
+            parts.add(String.valueOf(text.getText()).replaceAll("\\p{Cs}", "\ufffd"));
         } else if (message instanceof BytesMessage bytes) {
             bytes.reset();
             byte[] content = new byte[(int) bytes.getBodyLength()];

@@ -1,7 +1,5 @@
 //! Encodes and decodes message bodies.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use corriere_core::Body;
 use corriere_core::message::{BytesBody, MapBody, ObjectBody, StreamBody};
@@ -24,10 +22,7 @@ pub(super) fn read(message: &Message, limits: ConversionLimits) -> Result<Body, 
             0 => Ok(Body::Empty),
             length => Err(ConversionError::UnexpectedBody { length }),
         },
-        MessageKind::Text => {
-            let text = content.map(read_text).transpose();
-            text.map(|text| Body::Text(text.flatten())).map_err(ConversionError::Body)
-        }
+        MessageKind::Text => content.map_or(Ok(Body::Text(None)), read_text).map_err(ConversionError::Body),
         MessageKind::Bytes => Ok(Body::Bytes(
             content.map_or_else(BytesBody::default, |content| BytesBody::new(copy_if_small(content))),
         )),
@@ -79,21 +74,21 @@ fn inflate(message: &Message, limits: ConversionLimits) -> Result<Option<Bytes>,
     }
 }
 
-fn read_text(content: &Bytes) -> Result<Option<Arc<str>>, DecodeError> {
+fn read_text(content: &Bytes) -> Result<Body, DecodeError> {
     if content.is_empty() {
-        return Ok(None);
+        return Ok(Body::Text(None));
     }
     let mut reader = Reader::new(content, WireFormat::default());
-    let text = match reader.nullable_length(1)? {
+    let body = match reader.nullable_length(1)? {
         Some(length) => match reader.text(length) {
-            Ok(text) => Some(text),
-            // ActiveMQ stores the body of a STOMP frame unconverted, in standard UTF-8.
-            Err(error) => Some(str::from_utf8(&content[size_of::<i32>()..]).map_err(|_| error)?.into()),
+            Ok(text) => Body::Text(Some(text)),
+            // ActiveMQ stores the text of a STOMP or C++ client unconverted, in any encoding.
+            Err(_) => Body::bytes(content[size_of::<i32>()..][..length].to_vec()),
         },
-        None => None,
+        None => Body::Text(None),
     };
     reader.finish()?;
-    Ok(text)
+    Ok(body)
 }
 
 fn read_map(content: Option<&Bytes>, limits: ConversionLimits) -> Result<MapBody, ConversionError> {
@@ -131,7 +126,7 @@ mod tests {
     #[test]
     fn text_body_may_be_standard_utf8() {
         let text = read_text(&Bytes::from_static(b"\0\0\0\x04\xf0\x9f\x98\x80")).unwrap();
-        assert_eq!(text.as_deref(), Some("😀"));
+        assert_eq!(text, Body::text("😀"));
         read_text(&Bytes::from_static(b"\0\0\0\x03\xf0\x9f\x98\x80")).unwrap_err();
     }
 }

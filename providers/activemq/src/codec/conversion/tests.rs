@@ -8,7 +8,6 @@ use flate2::write::ZlibEncoder;
 use proptest::prelude::*;
 
 use super::*;
-use crate::codec::error::DecodeErrorKind;
 use crate::codec::primitive::{Primitive, PrimitiveMap};
 use crate::codec::structures::{
     ConnectionId, ConsumerId, LocalTransactionId, Message, MessageDispatch, MessageId, MessageKind,
@@ -321,9 +320,7 @@ fn conversion_fails_for_content_that_a_core_message_cannot_represent() {
         content: Some(Bytes::from_static(b"\0\0\0\x03\xed\xa0\xbd")),
         ..Message::default()
     };
-    assert!(
-        matches!(conversion_error(lone_surrogate), ConversionError::Body(error) if error.kind == DecodeErrorKind::Text)
-    );
+    assert_eq!(lone_surrogate.to_core(LIMITS).unwrap().body(), &Body::text("\u{fffd}"));
 
     // The offset is relative to the body, not the frame.
     let truncated = Message {

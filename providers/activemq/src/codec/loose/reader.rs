@@ -11,7 +11,7 @@ use crate::codec::format::WireFormat;
 use crate::codec::memo::{ShardedMemo, digest};
 use crate::codec::version::Version;
 
-/// A cursor over encoded bytes. Its position is unspecified after an error.
+/// A cursor over encoded bytes. Its position is unspecified after an error, unless a method states it.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
@@ -140,10 +140,10 @@ impl<'a> Reader<'a> {
         self.check_length(i64::from(length), min_item_bytes, 2)
     }
 
-    /// Reads `length` bytes of modified UTF-8.
+    /// Reads `length` bytes of text. They are consumed even if they are invalid.
     pub(crate) fn text(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
         let bytes = self.take(length)?;
-        modified_utf8::decode(bytes).map(Into::into).map_err(|_| self.error_at(length, DecodeErrorKind::Text))
+        decode_text(bytes).ok_or_else(|| self.error_at(length, DecodeErrorKind::Text))
     }
 
     /// Reads a string with a 16-bit length prefix.
@@ -158,9 +158,9 @@ impl<'a> Reader<'a> {
         thread_local!(static NAMES: ShardedMemo<Vec<u8>, Arc<str>> = const { ShardedMemo::new() });
         let length = self.u16()?.into();
         let bytes = self.take(length)?;
-        let decode = || modified_utf8::decode(bytes).map(Arc::<str>::from);
+        let decode = || decode_text(bytes).ok_or(DecodeErrorKind::Text);
         let name = NAMES.with(|memo| memo.shard(digest(bytes)).get(bytes, length, decode));
-        name.map_err(|_| self.error_at(length, DecodeErrorKind::Text))
+        name.map_err(|kind| self.error_at(length, kind))
     }
 
     /// Calls `read` to decode a nested structure. Fails if the maximum nesting depth would be exceeded.
@@ -184,4 +184,37 @@ impl<'a> Reader<'a> {
             usize::try_from(length).ok().filter(|length| length.saturating_mul(min_item_bytes) <= remaining);
         fits.ok_or_else(|| self.error_at(back, DecodeErrorKind::Length { length, remaining }))
     }
+}
+
+#[inline]
+fn decode_text(bytes: &[u8]) -> Option<Arc<str>> {
+    match modified_utf8::decode(bytes) {
+        Ok(text) => Some(text.into()),
+        Err(_) => decode_irregular_text(bytes),
+    }
+}
+
+/// Decodes what ActiveMQ passes on although it is not a Unicode string in modified UTF-8: the standard UTF-8 of its STOMP
+/// and C++ clients, and half of a surrogate pair, which Java's `substring` can leave. That half becomes U+FFFD.
+#[cold]
+fn decode_irregular_text(bytes: &[u8]) -> Option<Arc<str>> {
+    let (mut text, mut surrogates, mut rest) = (String::with_capacity(bytes.len()), Vec::new(), bytes);
+    while !rest.is_empty() {
+        while let [0xed, second @ 0xa0..=0xbf, third @ 0x80..=0xbf, after @ ..] = rest {
+            surrogates.push(0xd000 | (u16::from(second & 0x3f) << 6) | u16::from(third & 0x3f));
+            rest = after;
+        }
+        text.extend(char::decode_utf16(surrogates.drain(..)).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)));
+        if let Some(after) = rest.strip_prefix(b"\xc0\x80") {
+            text.push('\0');
+            rest = after;
+        } else if let Some(chunk) = rest.utf8_chunks().next() {
+            if chunk.valid().is_empty() {
+                return None;
+            }
+            text.push_str(chunk.valid());
+            rest = &rest[chunk.valid().len()..];
+        }
+    }
+    Some(text.into())
 }
