@@ -38,7 +38,7 @@ pub struct Integrity {
     /// The damage that the member has found and has not repaired yet, with the affected destinations if they are known.
     pub damage: Option<String>,
     /// The number of `damaged-N` directories that repairs have left in the member's directory. They may hold confirmed
-    /// messages, so only an operator deletes them.
+    /// messages. The next repair replaces them, unless the leader had contradicted the member.
     pub set_aside: u64,
     /// When the member's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expiry: Option<u64>,

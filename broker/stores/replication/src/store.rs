@@ -15,8 +15,7 @@ use corriere_store::{
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
-use crate::error::{Error, Failure};
-use crate::storage::{in_flight, registers};
+use crate::storage::{Machine, in_flight, registers};
 use crate::types::Proposal;
 
 /// The size at which a log entry takes no further batch, in bytes.
@@ -36,9 +35,10 @@ pub(crate) struct Session {
     directory: PathBuf,
     max_file_length: u64,
     store_limit: Option<u64>,
-    failure: Failure,
+    machine: Machine,
     state: Mutex<State>,
     submitted: Notify,
+    read_failed: Notify,
     ended: Condvar,
 }
 
@@ -57,6 +57,9 @@ struct State {
     failed_transactions: HashMap<StoreTransaction, StoreError>,
     /// Whether [`MessageStore::report_reserve`] was called.
     reports_reserve: bool,
+    /// The completions of the reads that have found damage, until `skips_unreadable` is set.
+    failed_reads: Vec<Box<dyn FnOnce() + Send>>,
+    skips_unreadable: bool,
     is_closing: bool,
     /// The result of every request from now on, once the session has ended.
     end: Option<StoreError>,
@@ -71,20 +74,16 @@ struct Submission {
 }
 
 impl Session {
-    pub(crate) fn new(
-        journal: Arc<JournalStore>,
-        options: &JournalOptions,
-        recovered: Recovered,
-        failure: Failure,
-    ) -> Self {
+    pub(crate) fn new(machine: Machine, options: &JournalOptions, recovered: Recovered) -> Self {
         Self {
-            journal,
+            journal: machine.journal(),
             directory: options.directory.clone(),
             max_file_length: options.max_file_length,
             store_limit: options.store_limit,
-            failure,
+            machine,
             state: Mutex::new(State { recovered: Some(recovered), ..State::default() }),
             submitted: Notify::new(),
+            read_failed: Notify::new(),
             ended: Condvar::new(),
         }
     }
@@ -147,6 +146,7 @@ impl Session {
         let completions =
             proposed.into_iter().map(|(it, _)| it).chain(queue.into_iter().map(|it| it.completion));
         Completion::complete_all(completions.map(|completion| (completion, Err(error.clone()))));
+        self.release_failed_reads();
         self.ended.notify_all();
     }
 
@@ -217,11 +217,42 @@ impl Session {
         self.submitted.notify_one();
     }
 
-    /// Ends the node's run if a read found corrupt data, so that a member with good data takes over.
-    fn check_read<T>(&self, result: &Result<T, StoreError>) {
-        if let Err(error @ StoreError::Corrupt { .. }) = result {
-            self.failure.set(Error::from_store(&self.directory, error));
+    /// Runs the `completion` of a read. If the read has found damage, the completion waits until a member with good data
+    /// has taken over. The broker would otherwise skip the message, and deliver the later ones first.
+    fn complete_read(&self, damage: Option<String>, completion: impl FnOnce() + Send + 'static) {
+        if let Some(reason) = damage {
+            self.machine.report_damage(reason);
+            let mut state = self.state.lock();
+            if !state.skips_unreadable {
+                state.failed_reads.push(Box::new(completion));
+                return self.read_failed.notify_one();
+            }
         }
+        completion();
+    }
+
+    /// Waits until a read has found damage.
+    pub(crate) async fn read_failed(&self) {
+        self.read_failed.notified().await;
+    }
+
+    /// Completes the reads that have found damage, and lets no further one wait.
+    pub(crate) fn release_failed_reads(&self) {
+        let completions = {
+            let mut state = self.state.lock();
+            state.skips_unreadable = true;
+            std::mem::take(&mut state.failed_reads)
+        };
+        for completion in completions {
+            completion();
+        }
+    }
+}
+
+fn damage_in<T>(result: &Result<T, StoreError>) -> Option<String> {
+    match result {
+        Err(error @ (StoreError::Corrupt { .. } | StoreError::Io(_))) => Some(error.to_string()),
+        _ => None,
     }
 }
 
@@ -309,10 +340,8 @@ impl MessageStore for ReplicatedStore {
             return completion(ids.into_iter().map(|stored| (stored, Err(error.clone()))).collect());
         }
         let checked = move |messages: Vec<(_, _)>| {
-            for (_, message) in &messages {
-                session.check_read(message);
-            }
-            completion(messages);
+            let damage = messages.iter().find_map(|(_, message)| damage_in(message));
+            session.complete_read(damage, move || completion(messages));
         };
         self.0.journal.load(ids, Box::new(checked));
     }
@@ -323,8 +352,8 @@ impl MessageStore for ReplicatedStore {
             return completion(Err(error));
         }
         let checked = move |messages| {
-            session.check_read(&messages);
-            completion(messages);
+            let damage = damage_in(&messages);
+            session.complete_read(damage, move || completion(messages));
         };
         self.0.journal.scan(range, Box::new(checked));
     }

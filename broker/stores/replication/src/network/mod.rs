@@ -24,7 +24,7 @@ use crate::{ClusterStatus, Member};
 
 /// Changes whenever members of different versions can no longer replicate, which includes every change of the store
 /// format. The frames, the first two requests' order and the encoding of a rejection are the same in all versions.
-pub(crate) const PROTOCOL_VERSION: u32 = 3;
+pub(crate) const PROTOCOL_VERSION: u32 = 4;
 
 /// The reply to a request: its result, or the reason why it was rejected.
 pub(crate) type Reply<T> = Result<T, String>;
@@ -69,7 +69,9 @@ pub(crate) enum RaftRequest {
     Vote(VoteRequest<Types>),
     PreVote(VoteRequest<Types>),
     TransferLeader(TransferLeaderRequest<Types>),
-    /// The first one on a connection starts a snapshot. The reply is `()`.
+    /// Asks whether the member can receive a snapshot of about this many bytes. The reply is `()`.
+    OfferSnapshot(u64),
+    /// The first one on a connection starts a snapshot. The reply is a [`Reply`] that tells whether the chunk is stored.
     SnapshotChunk(Chunk),
     /// The reply is an [`Installation`].
     InstallSnapshot(Vote, SnapshotMeta),
@@ -80,6 +82,8 @@ pub(crate) enum Installation {
     Done(SnapshotResponse<Types>),
     /// The copy did not pass verification, for the given reason.
     Corrupt(String),
+    /// The member could not verify the copy, for example because its disk is full.
+    Failed(String),
 }
 
 /// What a node tells others about itself.

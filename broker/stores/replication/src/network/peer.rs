@@ -18,10 +18,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{
-    Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Request, Warnings, time_for,
+    Connection, Dialer, Frame, IDLE_TIMEOUT, Installation, Progress, RaftRequest, Reply, Request, Warnings,
+    time_for,
 };
 use crate::Member;
 use crate::storage::{Machine, SnapshotData, Storage, offload, registers};
@@ -31,6 +32,9 @@ use crate::types::{Lineage, LogId, NodeId, Types, Vote, entry_bytes};
 const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store is not full.
 const MAX_GROWTH_BYTES: u64 = 1 << 30;
+/// The pause after a member has refused a snapshot. It doubles with each further refusal.
+const FIRST_SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(60);
 
 /// A connection and the time of its last use.
 type IdleConnection = (Connection, Instant);
@@ -49,6 +53,8 @@ pub(crate) struct Peers {
     pub(crate) restraint: Arc<Restraint>,
     /// Held for reading during each export. The journal frees space only when there is none.
     pub(crate) exports: Arc<RwLock<()>>,
+    /// When each member last refused a snapshot, and the pause before it gets the next.
+    pub(crate) refusals: Arc<Mutex<HashMap<NodeId, (Instant, Duration)>>>,
     /// The connection on which each member last voted. Raft creates a new [`Peer`] for each election.
     pub(crate) voting: Arc<Mutex<HashMap<NodeId, IdleConnection>>>,
 }
@@ -215,11 +221,13 @@ impl Peer {
     }
 
     async fn send_snapshot(&mut self, vote: Vote, machine: &Machine) -> io::Result<SnapshotResponse<Types>> {
-        // An export costs a checkpoint, so first see whether the member is there.
-        let Peers { dialer, cluster, .. } = &self.peers;
-        let cluster = cluster.lock().clone();
-        let connecting = dialer.connect(&self.member.address, Some((cluster, self.id)));
-        self.idle = Some((timeout(self.peers.timeout, connecting).await??, Instant::now()));
+        let refusal = self.peers.refusals.lock().get(&self.id).copied();
+        if let Some((time, pause)) = refusal {
+            sleep(pause.saturating_sub(time.elapsed())).await;
+        }
+        // An export costs a checkpoint, so first see whether the member is there and has room.
+        let offer = RaftRequest::OfferSnapshot(machine.journal().used_bytes());
+        self.call::<()>(offer, 0, self.peers.timeout).await?;
         let exports = Arc::clone(&self.peers.exports);
         let exporting = exports.read().await;
         let (meta, mut outgoing) = machine.export().await?;
@@ -241,20 +249,34 @@ impl Peer {
             }
             let patience = chunk_timeout(machine, self.peers.timeout);
             let chunk_bytes = chunk.bytes();
-            self.call::<()>(RaftRequest::SnapshotChunk(chunk), chunk_bytes, patience).await?;
+            let stored: Reply<()> =
+                self.call(RaftRequest::SnapshotChunk(chunk), chunk_bytes, patience).await?;
+            stored.map_err(|reason| self.record_refusal(reason))?;
             self.copied_bytes += chunk_bytes;
             self.peers.progress.advance(self.id, self.copied_bytes);
         }
         drop((outgoing, exporting));
         self.peers.progress.begin_installation(self.id);
         match self.call(RaftRequest::InstallSnapshot(vote, meta), bytes, SNAPSHOT_STEP_TIMEOUT).await? {
-            Installation::Done(response) => Ok(response),
+            Installation::Done(response) => {
+                self.peers.refusals.lock().remove(&self.id);
+                Ok(response)
+            }
             Installation::Corrupt(reason) => {
                 // If the original is corrupt too, this node must give way to one that has good data.
                 machine.journal().scrub_now();
-                Err(io::Error::other(reason))
+                Err(self.record_refusal(reason))
             }
+            Installation::Failed(reason) => Err(self.record_refusal(reason)),
         }
+    }
+
+    /// Delays the member's next snapshot, which would probably fail in the same way, and returns the error.
+    fn record_refusal(&self, reason: String) -> io::Error {
+        let mut refusals = self.peers.refusals.lock();
+        let pause = refusals.get(&self.id).map_or(FIRST_SNAPSHOT_PAUSE, |(_, last)| 2 * *last);
+        refusals.insert(self.id, (Instant::now(), pause.min(MAX_SNAPSHOT_PAUSE)));
+        io::Error::other(reason)
     }
 }
 

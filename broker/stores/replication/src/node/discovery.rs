@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{Context, Running};
 use crate::network::{Change, Report, Request};
-use crate::storage::{Storage, registers};
+use crate::storage::{Storage, damaged, registers};
 use crate::types::{Lineage, NodeId};
 use crate::{ClusterStatus, Error, Member, Options};
 
@@ -207,7 +207,7 @@ async fn check_entries(
         if history.contradicts(&report.history) {
             // Only a majority can say which of the two is right.
             if report.status.is_leader {
-                let reason = format!("it has applied entries that the leader `{}` contradicts", member.name);
+                let reason = format!("{} `{}` contradicts", damaged::CONTRADICTED, member.name);
                 return Err(Error::damaged(&context.journal.directory, reason));
             }
             context.warnings.log(

@@ -21,6 +21,8 @@ use crate::{Error, ReplicatedStore};
 
 /// How often a nearly full store looks for files to reclaim.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of election timeouts for which a leader that cannot read something waits for a member that can.
+const HANDOVER_TIMEOUTS: u32 = 10;
 
 /// Answers each request with a store once this node leads, and serves that store until it ends.
 pub(super) async fn serve(
@@ -40,6 +42,7 @@ pub(super) async fn serve(
         let is_closed = tokio::select! {
             is_closed = propose_all(running, leader, &ending.session) => is_closed,
             () = deposed(running, leader) => false,
+            never = release_failed_reads(running, &ending.session) => match never {},
             never = enforce_limit(running, &ending.session) => match never {},
         };
         ending.cause = if is_closed { None } else { Some(StoreError::Deposed) };
@@ -71,7 +74,7 @@ async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Se
         let waiting = running.raft.wait(None);
         let leader = waiting.state(ServerState::Leader, "election").await.map_err(Error::io)?.vote.leader_id;
         tokio::select! {
-            session = recover(context, running, leader) => if let Some(session) = session? {
+            session = recover_or_give_way(context, running, leader) => if let Some(session) = session? {
                 return Ok((leader, session));
             },
             () = deposed(running, leader) => {}
@@ -79,6 +82,20 @@ async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Se
         // Raft rejects proposals until a majority has answered the new leader.
         sleep(TICK / 5).await;
     }
+}
+
+/// Delays a failure of [`recover`] that is due to damage, so that this node can hand over and keep voting.
+async fn recover_or_give_way(
+    context: &Context,
+    running: &Running,
+    leader: LeaderId,
+) -> Result<Option<Session>, Error> {
+    let result = recover(context, running, leader).await;
+    if let Err(Error::Damaged { reason, .. }) = &result {
+        running.storage.machine.report_damage(reason.clone());
+        sleep(HANDOVER_TIMEOUTS * running.election_timeout).await;
+    }
+    result
 }
 
 /// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
@@ -101,7 +118,7 @@ async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Resu
         return Ok(None);
     }
     let recovered = machine.recovered().await?;
-    Ok(Some(Session::new(machine.journal(), &context.journal, recovered, context.failure.clone())))
+    Ok(Some(Session::new(machine.clone(), &context.journal, recovered)))
 }
 
 /// Proposes the session's batches. Returns `true` once the store is closed, and `false` if a proposal fails.
@@ -146,6 +163,15 @@ async fn deposed(running: &Running, leader: LeaderId) {
             return;
         }
     }
+}
+
+/// Lets the broker skip the messages that it cannot read, if no intact member takes over in time.
+async fn release_failed_reads(running: &Running, session: &Arc<Session>) -> Infallible {
+    session.read_failed().await;
+    sleep(HANDOVER_TIMEOUTS * running.election_timeout).await;
+    let session = Arc::clone(session);
+    blocking(move || session.release_failed_reads()).await;
+    pending().await
 }
 
 /// Makes the broker block new messages while the journal exceeds `store_limit`, and share the reserve before that.

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use corriere_store::MessageStore;
 use openraft::{ChangeMembers, LogIdOptionExt};
 use tokio::time::{sleep, timeout};
 
@@ -28,6 +29,13 @@ type Members = ChangeMembers<NodeId, Member>;
 pub(super) struct RepairPermit {
     voter: NodeId,
     granted: Instant,
+}
+
+/// The leader's check of its own messages, while some member keeps asking to be repaired.
+pub(super) struct Verification {
+    /// The scrubber's count of passes at which the check is complete.
+    passes: u64,
+    last_asked: Instant,
 }
 
 pub(super) async fn apply(context: &Context, running: &Running, change: Change) -> Reply<()> {
@@ -71,7 +79,8 @@ pub(super) async fn apply(context: &Context, running: &Running, change: Change) 
     }
 }
 
-/// Lets the member `name` give up its data, if the cluster can do without it and is rebuilding no other member.
+/// Lets the member `name` give up its data, if this node has an intact copy, and the cluster can do without the member
+/// and is rebuilding no other.
 async fn permit_repair(
     running: &Running,
     view: &View,
@@ -95,6 +104,7 @@ async fn permit_repair(
     if !is_stored_without(view, &voters, expected_entries) {
         return Err(format!("without member `{name}`, the members that have caught up are not a majority"));
     }
+    verify_own_copy(running)?;
     let Ok(probed) = timeout(PROBE_TIMEOUT, Box::pin(probe_without(running, &voters))).await else {
         return Err(format!(
             "without member `{name}`, the members that store new entries are not a majority"
@@ -102,6 +112,24 @@ async fn permit_repair(
     };
     probed?;
     *last = voters.first().map(|&voter| RepairPermit { voter, granted: Instant::now() });
+    Ok(())
+}
+
+/// Fails until a pass of the scrubber that began after the first request has found no damage.
+fn verify_own_copy(running: &Running) -> Reply<()> {
+    let journal = running.storage.machine.journal();
+    let finished = journal.scrub_status().map_or(0, |it| it.passes);
+    let mut verification = running.verification.lock();
+    let passes = match &*verification {
+        Some(it) if it.last_asked.elapsed() < CHANGE_TIMEOUTS * running.election_timeout => it.passes,
+        // The next pass to finish may have begun hours ago.
+        _ => finished + 2,
+    };
+    *verification = Some(Verification { passes, last_asked: Instant::now() });
+    if finished < passes || running.storage.damage().is_some() {
+        journal.scrub_now();
+        return Err("the leader is verifying its own data".to_owned());
+    }
     Ok(())
 }
 

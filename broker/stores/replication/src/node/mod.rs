@@ -97,6 +97,7 @@ struct Running {
     election_timeout: Duration,
     /// Held during a change of the membership. It remembers the last repair that this node has permitted.
     changing: tokio::sync::Mutex<Option<membership::RepairPermit>>,
+    verification: Mutex<Option<membership::Verification>>,
     acknowledged: Mutex<follower::Acknowledged>,
     health: Mutex<health::Health>,
 }
@@ -299,6 +300,11 @@ impl Context {
             }
         };
         let storage = Storage::open(files, self.journal.clone(), &self.failure).await?;
+        if !storage.has_cluster_data() || self.options.members.len() == 1 {
+            storage.require_intact()?;
+        } else if let Some(reason) = storage.damage() {
+            tracing::error!(reason, "the data in {} is damaged", self.journal.directory.display());
+        }
         let contents = storage.machine.recovered().await?;
         let has_data = !contents.queues.is_empty()
             || !contents.subscriptions.is_empty()
@@ -325,6 +331,7 @@ impl Context {
             warnings,
             restraint: Arc::clone(&restraint),
             exports: Arc::default(),
+            refusals: Arc::default(),
             voting: Arc::default(),
         };
         let config = Arc::new(raft_config(election_timeout)?);
@@ -336,6 +343,7 @@ impl Context {
             cluster,
             election_timeout,
             changing,
+            verification: Mutex::default(),
             acknowledged: Mutex::default(),
             health: Mutex::default(),
         });
@@ -346,7 +354,7 @@ impl Context {
             result = discovery::watch_peers(self, running, is_founder) => result,
             result = succession::watch_leader(self, running) => result,
             result = membership::promote_learners(self, running) => result,
-            result = Box::pin(repair::watch_scrubbing(self, running)) => result,
+            result = Box::pin(repair::watch_damage(self, running)) => result,
             never = Box::pin(repair::collect_findings(self, running)) => match never {},
             result = retention::purge_log(running, self.options.retained_log_bytes) => result,
         }

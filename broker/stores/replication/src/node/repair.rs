@@ -1,14 +1,13 @@
 //! Replaces damaged data with a copy of the leader's.
 //!
-//! Every finding ends the node's run with [`Error::Damaged`], so that it neither votes nor leads. The next run asks the
-//! leader for permission, sets the files aside, and joins like any member without data.
+//! A node whose journals can be opened knows its entries and its vote, even if scrubbing or a read has found damage in
+//! them. It hands over if it leads, and keeps voting until the cluster can do without it. Any other finding cannot wait.
 //!
-//! Only the findings of scrubbing can wait. Nothing has used that data yet, and the node still knows its entries and
-//! its vote, so it keeps running until the cluster can do without it.
+//! Either way, the node's run ends with [`Error::Damaged`]. The next run asks the leader for permission, sets the files
+//! aside, and joins like any member without data.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,7 @@ use tokio::time::sleep;
 
 use super::{Context, Running, discovery, membership};
 use crate::network::{Change, Reply, Request};
-use crate::storage::{blocking, damaged};
+use crate::storage::{blocking, damaged, free_bytes};
 use crate::{ClusterStatus, Error, Integrity, Member, Role};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -112,8 +111,8 @@ pub(super) async fn set_files_aside(
     Ok(())
 }
 
-/// Fails once scrubbing has found damage and the leader permits the repair. A leader hands over first.
-pub(super) async fn watch_scrubbing(context: &Context, running: &Running) -> Result<Infallible, Error> {
+/// Fails once there is known damage and the leader permits the repair. A leader hands over first.
+pub(super) async fn watch_damage(context: &Context, running: &Running) -> Result<Infallible, Error> {
     loop {
         sleep(POLL_INTERVAL).await;
         let Some(reason) = running.storage.damage() else { continue };
@@ -136,26 +135,18 @@ pub(super) async fn watch_scrubbing(context: &Context, running: &Running) -> Res
 async fn check_space(context: &Context, running: &Running) -> Reply<()> {
     let used = running.storage.machine.journal().used_bytes();
     let needed = used + EMPTY_MEMBER_SEGMENTS * context.journal.max_file_length;
-    let directory = context.journal.directory.clone();
-    match blocking(move || free_bytes(&directory)).await {
+    let machine = running.storage.machine.clone();
+    let available = blocking(move || {
+        let directory = &machine.options().directory;
+        Some(free_bytes(directory)? + damaged::replaceable_bytes(machine.files(), directory).unwrap_or(0))
+    });
+    match available.await {
         Some(free) if free < needed => Err(format!(
             "a copy of the leader's data does not fit in {}; free some disk space or consume messages",
             context.journal.directory.display()
         )),
         _ => Ok(()),
     }
-}
-
-#[cfg(unix)]
-fn free_bytes(directory: &Path) -> Option<u64> {
-    let space = nix::sys::statvfs::statvfs(directory).ok()?;
-    // The widths of these types depend on the platform.
-    u64::try_from(u128::from(space.blocks_available()) * u128::from(space.fragment_size())).ok()
-}
-
-#[cfg(not(unix))]
-fn free_bytes(_: &Path) -> Option<u64> {
-    None
 }
 
 /// Keeps counting the directories that were set aside, so that their alert ends when an operator deletes them.

@@ -207,7 +207,7 @@ impl Caller {
         running: &Running,
         request: RaftRequest,
     ) -> io::Result<()> {
-        let raft = &running.raft;
+        let (raft, machine) = (&running.raft, &running.storage.machine);
         match request {
             RaftRequest::Append(request) => {
                 self.has_led = true;
@@ -223,18 +223,25 @@ impl Caller {
             RaftRequest::TransferLeader(request) => {
                 self.reply(raft.handle_transfer_leader(request).await).await
             }
+            RaftRequest::OfferSnapshot(bytes) => {
+                let checked = async { machine.receive().await?.check_space(bytes).await }.await;
+                self.reply(checked.map_err(|error| log_failed_snapshot(context, &error))).await
+            }
             RaftRequest::SnapshotChunk(chunk) => {
                 let written = self.write_chunk(running, chunk).await;
-                if let Err(error) = &written {
-                    let problem = format!("{}: {error}", context.journal.directory.display());
-                    context.warnings.log(SNAPSHOT_FAILED, &problem);
+                if written.is_err() {
+                    self.snapshot = None;
+                    machine.discard_incoming().await;
                 }
-                self.reply(written).await
+                let written = written.map_err(|error| log_failed_snapshot(context, &error));
+                self.reply(Reply::Ok(written)).await
             }
             RaftRequest::InstallSnapshot(vote, meta) => {
                 let snapshot = self.snapshot.take();
                 let installed = install(running, vote, meta, snapshot).await;
-                if let Err(problem) | Ok(Installation::Corrupt(problem)) = &installed {
+                if let Err(problem) | Ok(Installation::Corrupt(problem) | Installation::Failed(problem)) =
+                    &installed
+                {
                     context.warnings.log(SNAPSHOT_FAILED, problem);
                 }
                 self.reply(installed).await
@@ -255,6 +262,12 @@ impl Caller {
     }
 }
 
+/// Returns the reason for the leader.
+fn log_failed_snapshot(context: &Context, error: &io::Error) -> String {
+    context.warnings.log(SNAPSHOT_FAILED, &format!("{}: {error}", context.journal.directory.display()));
+    error.to_string()
+}
+
 async fn install(
     running: &Running,
     vote: Vote,
@@ -262,10 +275,13 @@ async fn install(
     snapshot: Option<Incoming>,
 ) -> Reply<Installation> {
     let snapshot = snapshot.ok_or("no snapshot has been sent")?;
-    match snapshot.verify(&meta).await {
-        Ok(()) => {}
-        Err(Error::Damaged { reason, .. }) => return Ok(Installation::Corrupt(reason)),
-        Err(error) => return Err(error.to_string()),
+    if let Err(error) = snapshot.verify(&meta).await {
+        drop(snapshot);
+        running.storage.machine.discard_incoming().await;
+        return Ok(match error {
+            Error::Damaged { reason, .. } => Installation::Corrupt(reason),
+            error => Installation::Failed(error.to_string()),
+        });
     }
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(snapshot) };
     let installed = running.raft.install_full_snapshot(vote, snapshot).await;

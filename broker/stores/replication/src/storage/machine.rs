@@ -39,6 +39,8 @@ struct Shared {
     /// Held while the journal changes, so that the two agree.
     state: Arc<tokio::sync::Mutex<State>>,
     summary: Mutex<Summary>,
+    /// The first failure to read from `journal`, which the scrubber may take hours to reach.
+    unreadable: Mutex<Option<String>>,
     /// Held by the snapshot that is being received.
     incoming: Arc<tokio::sync::Mutex<()>>,
 }
@@ -51,7 +53,7 @@ pub(crate) enum SnapshotData {
 }
 
 impl Machine {
-    /// Opens the journal and reads every message, so that a node never votes or leads with corrupt data.
+    /// Opens the journal and reads every message, so that the node knows its [damage](Self::damage) from the start.
     pub(super) async fn open(
         files: Arc<dyn FileSystem>,
         options: JournalOptions,
@@ -64,7 +66,10 @@ impl Machine {
             journal::open(&files, options.clone(), &options.directory, &failure)
         });
         let journal = journal.await?;
-        let state = State::verify(&journal, &options.directory).await?;
+        let (state, unreadable) = State::verify(&journal, &options.directory).await?;
+        if unreadable.is_some() {
+            journal.scrub_now();
+        }
         let (summary, state) = (Mutex::new(state.summary()), Arc::new(tokio::sync::Mutex::new(state)));
         let journal = Mutex::new(Arc::new(journal));
         Ok(Self(Arc::new(Shared {
@@ -74,6 +79,7 @@ impl Machine {
             journal,
             state,
             summary,
+            unreadable: Mutex::new(unreadable),
             incoming: Arc::default(),
         })))
     }
@@ -82,7 +88,24 @@ impl Machine {
         Arc::clone(&self.0.journal.lock())
     }
 
-    pub(super) fn files(&self) -> &dyn FileSystem {
+    /// Describes the damage that scrubbing or a read has found.
+    pub(crate) fn damage(&self) -> Option<String> {
+        let scrubbed = self.journal().scrub_status().and_then(|it| it.describe_damage());
+        scrubbed.or_else(|| self.0.unreadable.lock().clone())
+    }
+
+    /// Records that a read has failed. Scrubbing then finds out which destinations are affected.
+    pub(crate) fn report_damage(&self, reason: String) {
+        let mut unreadable = self.0.unreadable.lock();
+        if unreadable.is_none() {
+            tracing::error!(reason, "cannot read from {}", self.0.options.directory.display());
+            *unreadable = Some(reason);
+            drop(unreadable);
+            self.journal().scrub_now();
+        }
+    }
+
+    pub(crate) fn files(&self) -> &dyn FileSystem {
         &*self.0.files
     }
 
@@ -152,6 +175,13 @@ impl Machine {
         let turn = turn.map_err(|_| io::Error::other("another snapshot is being received"))?;
         let (files, options) = (Arc::clone(&self.0.files), self.0.options.clone());
         blocking(move || Incoming::new(files, options, turn)).await
+    }
+
+    /// Removes what a failed snapshot has left, which would otherwise keep the disk full.
+    pub(crate) async fn discard_incoming(&self) {
+        if let Err(error) = self.receive().await {
+            tracing::debug!(%error, "cannot remove a failed snapshot");
+        }
     }
 
     async fn checkpoint(&self) -> io::Result<()> {
@@ -230,6 +260,7 @@ impl RaftStateMachine<Types> for Machine {
             let opened = journal::open(files, options.clone(), &options.directory, failure);
             let journal = Arc::new(opened.map_err(io::Error::other)?);
             *shared.journal.lock() = Arc::clone(&journal);
+            *shared.unreadable.lock() = None;
             State::read(&journal.contents().map_err(io::Error::other)?)
         });
         *state = installed.await?;

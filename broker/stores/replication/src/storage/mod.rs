@@ -10,6 +10,7 @@ mod log;
 mod machine;
 pub(crate) mod registers;
 mod snapshot;
+mod space;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,7 @@ pub(crate) use self::log::Log;
 use self::log::NodeState;
 pub(crate) use self::machine::{Machine, SnapshotData};
 pub(crate) use self::snapshot::{Chunk, Incoming};
+pub(crate) use self::space::free_bytes;
 pub(crate) use self::state::in_flight;
 use crate::Member;
 use crate::error::{Error, Failure};
@@ -147,10 +149,17 @@ impl Storage {
         summary.history.contradicts(&other.history) || other.would_overwrite(applied, last)
     }
 
-    /// Describes the damage that scrubbing has found in either journal.
+    /// Describes the known damage in either journal.
     pub(crate) fn damage(&self) -> Option<String> {
-        let in_messages = self.machine.journal().scrub_status().and_then(|it| it.describe_damage());
-        in_messages.or_else(|| self.log.damage())
+        self.machine.damage().or_else(|| self.log.damage())
+    }
+
+    /// Fails if there is known damage. Call it where this node's data is the only copy.
+    pub(crate) fn require_intact(&self) -> Result<(), Error> {
+        match self.damage() {
+            Some(reason) => Err(Error::damaged(&self.machine.options().directory, reason)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the number of entries that this node has, in its log or applied.
@@ -304,6 +313,7 @@ pub async fn promote(files: Arc<dyn FileSystem>, mut options: JournalOptions) ->
         options.max_file_length = length;
     }
     let storage = Storage::open_journals(files, options, &Failure::default()).await?;
+    storage.require_intact()?;
     let (name, cluster) = (storage.log.state().name, storage.machine.cluster().await);
     let names = if !name.is_empty() {
         storage.check().await?;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
 use super::journal::{self, blocking};
+use super::space::free_bytes;
 use super::state::State;
 use crate::error::{Error, Failure};
 use crate::types::SnapshotMeta;
@@ -107,6 +108,18 @@ impl Incoming {
         Ok(Self { files, options, _turn: turn })
     }
 
+    /// Fails if the disk has no room for a copy of `bytes`.
+    pub(crate) async fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let directory = self.options.directory.clone();
+        match blocking(move || free_bytes(&directory)).await {
+            Some(free) if free < bytes => Err(io::Error::other(format!(
+                "a snapshot of {} MiB does not fit on the disk; free some space or consume messages",
+                bytes.div_ceil(1 << 20)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) async fn write(&self, Chunk { name, file_length, offset, data }: Chunk) -> io::Result<()> {
         let directory = replacement(&*self.files, &self.options.directory).incoming();
         let path = match name {
@@ -137,9 +150,13 @@ impl Incoming {
         let journal =
             blocking(move || journal::open(&files, options.clone(), &options.directory, &Failure::default()));
         let journal = journal.await?;
-        let state = State::verify(&journal, &directory).await;
+        let verified = State::verify(&journal, &directory).await;
         blocking(move || journal.close()).await.map_err(Error::io)?;
-        if state?.meta() != *meta {
+        let (state, damage) = verified?;
+        if let Some(reason) = damage {
+            return Err(Error::damaged(&directory, reason));
+        }
+        if state.meta() != *meta {
             return Err(Error::damaged(&directory, "the copy is not the announced snapshot"));
         }
         Ok(())

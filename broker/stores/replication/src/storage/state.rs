@@ -54,12 +54,19 @@ pub(super) struct Header {
 }
 
 impl State {
-    /// Reads the state, and every message.
-    pub(super) async fn verify(journal: &JournalStore, directory: &Path) -> Result<Self, Error> {
+    /// Reads the state, and every message. Also describes the first corrupt message, if there is one.
+    pub(super) async fn verify(
+        journal: &JournalStore,
+        directory: &Path,
+    ) -> Result<(Self, Option<String>), Error> {
         let contents = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
-        let read = journal::read_all(journal, &contents, |_, _| {}).await;
-        read.map_err(|error| Error::from_store(directory, &error))?;
-        Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))
+        let damage = match journal::read_all(journal, &contents, |_, _| {}).await {
+            Ok(()) => None,
+            Err(error @ StoreError::Corrupt { .. }) => Some(error.to_string()),
+            Err(error) => return Err(Error::io(error)),
+        };
+        let state = Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))?;
+        Ok((state, damage))
     }
 
     pub(super) fn read(contents: &Recovered) -> io::Result<Self> {

@@ -177,14 +177,14 @@ async fn repaired_store_founds_a_cluster_only_after_a_promotion() {
 }
 
 #[tokio::test]
-async fn corrupt_or_missing_files_prevent_startup() {
+async fn corrupt_or_missing_files_are_found_at_startup() {
     let original = SimFileSystem::new();
     let mut storage = founded(&original).await;
     storage.log.blocking_append((1..=20).map(|id| send(id, None))).await.unwrap();
     apply(&storage, (1..=20).map(|id| send(id, None))).await;
     storage.close().unwrap();
     let assert_damaged = async |files: &SimFileSystem, what: &str| {
-        let error = open(files).await.err();
+        let error = open(files).await.and_then(|storage| storage.require_intact()).err();
         assert!(matches!(error, Some(Error::Damaged { .. })), "{what}: {error:?}");
     };
 

@@ -88,7 +88,7 @@ impl Network {
     }
 }
 
-fn has_partial_snapshot(files: &SimFileSystem) -> bool {
+pub(crate) fn has_partial_snapshot(files: &SimFileSystem) -> bool {
     let incoming = Path::new(DIRECTORY).join("replication/incoming");
     files.paths().iter().any(|path| path.starts_with(&incoming))
 }
@@ -282,6 +282,14 @@ impl Machine {
     pub(crate) fn new(name: &str) -> Self {
         let member = format!("{name}=127.0.0.1:{}", free_port()).parse().unwrap();
         Self { member, files: SimFileSystem::new(), process: None }
+    }
+
+    /// Returns how often the member has set files aside on this disk.
+    pub(crate) fn repairs(&self) -> usize {
+        let number = |path: &Path| -> Option<usize> {
+            path.to_str()?.strip_suffix("/reason.txt")?.rsplit_once("damaged-")?.1.parse().ok()
+        };
+        self.files.paths().iter().filter_map(|path| number(path)).max().unwrap_or(0)
     }
 }
 

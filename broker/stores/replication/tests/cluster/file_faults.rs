@@ -139,12 +139,16 @@ pub(crate) struct Directory {
 impl Directory {
     /// Flips a bit in every intact copy of a message in the message journal. The member may be running.
     pub(crate) fn corrupt_message(&self, id: Id) {
-        let body = body(id).into_bytes();
-        for path in self.list("journal") {
+        self.corrupt("journal", body(id).as_bytes());
+    }
+
+    /// Flips a bit wherever the files in a subdirectory contain `bytes`.
+    pub(crate) fn corrupt(&self, directory: &str, bytes: &[u8]) {
+        for path in self.list(directory) {
             let Ok(file) = self.files.open(&path, OpenMode::Existing) else { continue };
-            for (offset, window) in self.read(&path).unwrap_or_default().windows(body.len()).enumerate() {
-                if window[0] == body[0] && window == body {
-                    file.write_all_at(&[body[0] ^ 1], offset as u64).unwrap();
+            for (offset, window) in self.read(&path).unwrap_or_default().windows(bytes.len()).enumerate() {
+                if window[0] == bytes[0] && window == bytes {
+                    file.write_all_at(&[bytes[0] ^ 1], offset as u64).unwrap();
                     file.sync_data().unwrap();
                 }
             }

@@ -4,12 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions};
 use corriere_replication::Error;
 use corriere_simulation::CrashMode;
 
-use crate::cluster::{Cluster, DIRECTORY};
+use crate::cluster::{Cluster, DIRECTORY, has_partial_snapshot};
 use crate::history::Id;
-use crate::workload::{Clients, RUNTIME, stored_messages, wait_until};
+use crate::workload::{
+    Clients, DEADLINE, RUNTIME, body, confirm, failover, open_session, send_bulk, stored_messages, wait_until,
+};
 
 const OFTEN: Duration = Duration::from_millis(100);
 const NEVER: Duration = Duration::from_secs(3_600);
@@ -42,9 +45,163 @@ fn repair_reason(cluster: &Cluster, index: usize) -> String {
     String::from_utf8(files.contents(path)).unwrap()
 }
 
+#[track_caller]
+fn transfer(cluster: &Cluster, index: usize) {
+    let name = &cluster.machines[index].member.name;
+    wait_until("the member leads", || RUNTIME.block_on(cluster.operator().transfer(Some(name))).is_ok());
+}
+
+fn numbered(number: u64) -> Id {
+    Id { producer: 7, number }
+}
+
+/// Returns a settled cluster that never scrubs, and its leader, which has to read the five [`numbered`] messages in the
+/// queue `backlog` from its disk.
+fn with_backlog(name: &str) -> (Cluster, usize) {
+    let mut cluster = Cluster::new(name, 3);
+    (cluster.journal.scrub_interval, cluster.journal.cleanup_interval) = (NEVER, NEVER);
+    cluster.start_all();
+    RUNTIME.block_on(Box::pin(async {
+        let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Auto).await;
+        let queue = Destination::queue("backlog").unwrap();
+        for number in 1..=5 {
+            session
+                .send(&queue, &Message::from_text(body(numbered(number))), &SendOptions::default())
+                .await
+                .unwrap();
+        }
+        _ = session.connection().close().await;
+    }));
+    let leader = (cluster.settle() + 1) % 3;
+    transfer(&cluster, leader);
+    let leader = cluster.settle();
+    (cluster, leader)
+}
+
+/// Checks that the first deliveries of the messages in `backlog` are these.
+#[track_caller]
+fn expect_backlog(cluster: &Cluster, expected: &[u64]) {
+    let receiving = Box::pin(async {
+        let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Auto).await;
+        let consumer = session.create_consumer(&Destination::queue("backlog").unwrap()).await.unwrap();
+        let mut received = Vec::new();
+        while received.len() < expected.len() {
+            let delivery = consumer.receive().await.unwrap().unwrap();
+            let text = delivery.message().as_text().unwrap().unwrap();
+            let number = (1..=5).find(|number| text == body(numbered(*number))).unwrap();
+            if !received.contains(&number) {
+                received.push(number);
+            }
+        }
+        _ = session.connection().close().await;
+        received
+    });
+    assert_eq!(
+        RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, receiving).await }).unwrap(),
+        expected
+    );
+}
+
+#[test]
+fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
+    let (mut cluster, leader) = with_backlog("unreadable");
+    cluster.stop((leader + 1) % 3);
+    cluster.directory(leader).corrupt_message(numbered(3));
+    expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
+    confirm(send_bulk(&cluster.broker_urls(), 1));
+    assert!(cluster.status(leader).integrity.damage.is_some() && cluster.status((leader + 2) % 3).is_leader);
+    cluster.start_all();
+    repair_reason(&cluster, leader);
+}
+
+#[test]
+fn member_that_starts_with_a_damaged_message_votes_while_another_is_down() {
+    let (mut cluster, _) = with_backlog("restarted");
+    (0..3).for_each(|index| cluster.stop(index));
+    cluster.directory(0).corrupt_message(numbered(3));
+    (0..2).for_each(|index| cluster.start(index));
+    expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
+    cluster.start_all();
+    repair_reason(&cluster, 0);
+}
+
+#[test]
+fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read() {
+    let (mut cluster, leader) = with_backlog("hopeless");
+    let follower = (leader + 1) % 3;
+    cluster.stop(follower);
+    for index in 0..3 {
+        cluster.directory(index).corrupt_message(numbered(if index == follower { 2 } else { 3 }));
+    }
+    // Only the follower knows its damage, until the others verify their copies.
+    cluster.start(follower);
+    wait_until("all know their damage", || (0..3).all(|it| cluster.status(it).integrity.damage.is_some()));
+    transfer(&cluster, leader);
+    expect_backlog(&cluster, &[1, 2, 4, 5]);
+    assert!(cluster.machines.iter().all(|machine| machine.repairs() == 0));
+}
+
+#[test]
+fn follower_with_a_damaged_queue_name_in_its_checkpoint_is_repaired() {
+    let (mut cluster, mut clients, _) = started(Cluster::new("checkpoint", 3), OFTEN);
+    let victim = (cluster.settle() + 1) % 3;
+    // Stopping writes a checkpoint.
+    cluster.stop(victim);
+    cluster.start(victim);
+    cluster.settle();
+    cluster.directory(victim).corrupt("kr-store", b"archive");
+    assert!(repair_reason(&cluster, victim).contains("kr-store"));
+    cluster.settle();
+    transfer(&cluster, victim);
+    serve(&mut clients);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn each_repair_replaces_the_files_of_the_previous_one() {
+    let (mut cluster, clients, archived) = started(Cluster::new("repeated", 3), OFTEN);
+    let victim = (cluster.settle() + 1) % 3;
+    for count in 1..=3 {
+        cluster.directory(victim).corrupt_message(archived);
+        wait_until("the files are set aside", || cluster.machines[victim].repairs() == count);
+        cluster.settle();
+    }
+    let mut kept = cluster.machines[victim].files.paths();
+    kept.retain(|path| path.to_string_lossy().contains("damaged-"));
+    assert!(kept.iter().all(|path| path.starts_with(Path::new(DIRECTORY).join("damaged-3"))), "{kept:?}");
+    wait_until("one directory is reported", || cluster.status(victim).integrity.set_aside == 1);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
+    let (mut cluster, leader) = with_backlog("cramped");
+    let victim = (leader + 1) % 3;
+    cluster.crash(victim, CrashMode::Process);
+    let files = &cluster.machines[victim].files;
+    let capacity = 2 * files.paths().iter().map(|path| files.contents(path).len()).sum::<usize>();
+    for _ in 0..=capacity >> 20 {
+        confirm(send_bulk(&cluster.broker_urls(), 1 << 20));
+    }
+    cluster.wipe(victim);
+    let files = cluster.machines[victim].files.clone();
+    files.limit(Some(capacity as u64));
+    cluster.start(victim);
+    wait_until("the member has joined", || cluster.status(victim).term > 0);
+    wait_until("the member is left alone", || {
+        let operations = files.operations();
+        std::thread::sleep(Duration::from_secs(3));
+        files.operations() == operations
+    });
+    assert!(!cluster.has_failed(victim) && cluster.status(victim).applied == 0);
+    wait_until("the partial copy is removed", || !has_partial_snapshot(&files));
+    files.limit(None);
+    cluster.settle();
+}
+
 #[test]
 fn contradicted_member_is_not_elected_and_keeps_its_messages_aside() {
-    let (mut cluster, mut clients, _) = started(Cluster::new("forked", 3), NEVER);
+    let (mut cluster, mut clients, archived) = started(Cluster::new("forked", 3), NEVER);
     (0..3).for_each(|index| cluster.crash(index, CrashMode::Process));
     let copy = cluster.directory(1).copy();
     let at_risk = cluster.send_at_risk(&mut clients, [0, 1]);
@@ -65,9 +222,13 @@ fn contradicted_member_is_not_elected_and_keeps_its_messages_aside() {
     cluster.start(1);
     assert!(repair_reason(&cluster, 0).contains("contradicts"));
     cluster.settle();
-    wait_until("the member leads", || {
-        RUNTIME.block_on(cluster.operator().transfer(Some("forked-0"))).is_ok()
-    });
+    // A further repair must not replace these files.
+    cluster.stop(0);
+    cluster.directory(0).corrupt_message(archived);
+    cluster.start(0);
+    wait_until("the member is repaired again", || cluster.machines[0].repairs() == 2);
+    cluster.settle();
+    transfer(&cluster, 0);
     serve(&mut clients);
     assert_eq!(cluster.check(clients), []);
     let kept =
@@ -124,13 +285,14 @@ fn leader_whose_snapshot_is_corrupt_hands_over_and_votes_until_the_copy_is_made(
 }
 
 #[test]
-fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_a_leader() {
+fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_its_checkpoint_and_a_leader() {
     let (mut cluster, mut clients, archived) = started(Cluster::new("needed", 2), OFTEN);
     cluster.directory(0).corrupt_message(archived);
     wait_until("the damage is found", || cluster.status(0).integrity.damage.is_some());
     serve(&mut clients);
 
     cluster.stop(0);
+    cluster.directory(0).corrupt("kr-store", b"archive");
     cluster.options.election_timeout = Duration::from_millis(100);
     cluster.start(0);
     let error = cluster.failure(0);

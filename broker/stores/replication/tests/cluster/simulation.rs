@@ -8,7 +8,7 @@ use std::time::Duration;
 use corriere_replication::{ClusterStatus, Error};
 use corriere_simulation::CrashMode;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Machine};
 use crate::file_faults::{self, Directory, FileFault, Testbed};
 use crate::history::{Id, Violation};
 use crate::random::{Random, env_u64};
@@ -82,8 +82,7 @@ impl Simulation {
 
     /// Returns how often the members have set files aside on their present disks.
     fn repairs(&self) -> usize {
-        let paths = self.cluster.machines.iter().flat_map(|machine| machine.files.paths());
-        paths.filter(|path| path.ends_with("reason.txt")).count()
+        self.cluster.machines.iter().map(Machine::repairs).sum()
     }
 
     fn power_failure(&mut self, index: usize) {
