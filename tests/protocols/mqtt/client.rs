@@ -1,6 +1,6 @@
 //! An MQTT 5 client that sends and expects single packets.
 
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::{Bytes, BytesMut};
 use corriere_tests::client_helpers::or_timeout;
@@ -129,6 +129,21 @@ impl Device {
             Packet::SubscribeAck(ack) => ack.status[0],
             other => panic!("expected SUBACK, got {other:?}"),
         }
+    }
+
+    /// Subscribes to `filters` with QoS 0 and the subscription identifier `number`.
+    pub(crate) async fn subscribe_with_id(&mut self, filters: &[String], number: u32) {
+        let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
+        let topic_filters = filters.iter().map(|filter| (filter.as_str().into(), options)).collect();
+        let subscribe = Subscribe {
+            packet_id: id(9),
+            id: NonZeroU32::new(number),
+            user_properties: Vec::new(),
+            topic_filters,
+        };
+        self.send(Packet::Subscribe(subscribe)).await;
+        let Packet::SubscribeAck(ack) = self.next().await else { panic!("expected SUBACK") };
+        assert_eq!(ack.status, vec![SubscribeAckReason::GrantedQos0; filters.len()]);
     }
 
     /// Publishes a message and completes its exchange.

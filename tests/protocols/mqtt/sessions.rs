@@ -157,3 +157,31 @@ async fn unknown_packet_id_is_released() {
     device.send(pubrec(id(9))).await;
     assert!(matches!(device.next().await, Packet::PublishRelease(it) if it.packet_id == id(9)));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_gets_the_ids_of_exactly_the_filters_that_match_among_many() {
+    let (_app, url) = start("mqtt", "").await;
+    let (mut device, _) = Device::connect(&url, clean("device")).await;
+    let filters =
+        ["#", "a/#", "a/+", "+/b", "a/b/#", "a/+/c", "+/+/+", "a/b/+/#", "ab/#", "+", "a//#", "a/b"];
+    for (id, filter) in (1..).zip(filters) {
+        device.subscribe_with_id(&[filter.to_owned()], id).await;
+    }
+    for batch in 0..20 {
+        device.subscribe_with_id(&Vec::from_iter((0..100).map(|it| format!("a/{batch}-{it}/#"))), 99).await;
+    }
+    for (topic, expected) in [
+        ("a", &[1, 2, 10][..]),
+        ("a/b", &[1, 2, 3, 4, 5, 12]),
+        ("a/b/c", &[1, 2, 5, 6, 7, 8]),
+        ("a//c", &[1, 2, 6, 7, 11]),
+        ("ab/b", &[1, 4, 9]),
+        ("a/7-7/x/y", &[1, 2, 99]),
+    ] {
+        device.publish(publish(topic, QoS::AtMostOnce, topic)).await;
+        let ids = device.receive(topic).await.properties.unwrap().subscription_ids;
+        let mut ids: Vec<u32> = ids.into_iter().map(Into::into).collect();
+        ids.sort_unstable();
+        assert_eq!(ids, expected, "{topic}");
+    }
+}

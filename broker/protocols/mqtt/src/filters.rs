@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::ops::Bound;
+use std::str::Split;
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message, SubscriptionId};
@@ -51,7 +53,7 @@ pub(crate) struct Filters {
     client_id: Arc<str>,
     user: Option<Arc<str>>,
     exact: BTreeMap<Destination, Options>,
-    wildcards: BTreeMap<Destination, Options>,
+    wildcards: Wildcards,
     /// The consumer of each shared subscription, by topic and group.
     groups: BTreeMap<(Destination, Arc<str>), SubscriptionId>,
     shared: BTreeMap<SubscriptionId, (Destination, Options)>,
@@ -64,7 +66,7 @@ impl Filters {
             client_id,
             user,
             exact: BTreeMap::new(),
-            wildcards: BTreeMap::new(),
+            wildcards: Wildcards::default(),
             groups: BTreeMap::new(),
             shared: BTreeMap::new(),
             last_consumer: MAILBOX,
@@ -79,7 +81,12 @@ impl Filters {
         options: Options,
     ) -> Option<SubscriptionId> {
         let Some(group) = group else {
-            return self.unshared(topic).insert(topic.clone(), options).is_none().then_some(MAILBOX);
+            let previous = if topic.is_physical() {
+                self.exact.insert(topic.clone(), options)
+            } else {
+                self.wildcards.insert(topic, options)
+            };
+            return previous.is_none().then_some(MAILBOX);
         };
         let consumer = *self.groups.entry((topic.clone(), Arc::clone(group))).or_insert_with(|| {
             self.last_consumer.0 += 1;
@@ -90,14 +97,14 @@ impl Filters {
 
     /// Removes a subscription. If it existed, returns the consumer through which its messages arrived.
     pub(crate) fn remove(&mut self, topic: &Destination, group: Option<&Arc<str>>) -> Option<SubscriptionId> {
-        let Some(group) = group else { return self.unshared(topic).remove(topic).map(|_| MAILBOX) };
+        let Some(group) = group else {
+            let removed =
+                if topic.is_physical() { self.exact.remove(topic) } else { self.wildcards.remove(topic) };
+            return removed.map(|_| MAILBOX);
+        };
         let consumer = self.groups.remove(&(topic.clone(), Arc::clone(group)))?;
         self.shared.remove(&consumer);
         Some(consumer)
-    }
-
-    fn unshared(&mut self, topic: &Destination) -> &mut BTreeMap<Destination, Options> {
-        if topic.is_physical() { &mut self.exact } else { &mut self.wildcards }
     }
 
     /// Returns how to send a message that has arrived through `consumer`, or `None` if no subscription wants it.
@@ -123,12 +130,56 @@ impl Filters {
             if let Some(options) = self.exact.get(topic) {
                 add(topic, options);
             }
-            for (filter, options) in self.wildcards.iter().filter(|(filter, _)| filter.includes(topic)) {
-                add(filter, options);
-            }
+            self.wildcards.search(&mut String::new(), topic.name().split('.'), &mut |(filter, options)| {
+                if filter.includes(topic) {
+                    add(filter, options);
+                }
+            });
         } else if let Some((filter, options)) = self.shared.get(&consumer) {
             add(filter, options);
         }
         matched
+    }
+}
+
+/// The filters with wildcards, by their name with a dot after every level. The order of these keys lets a search follow
+/// only the levels that match, so that its cost does not grow with the number of other filters.
+#[derive(Debug, Default)]
+struct Wildcards(BTreeMap<String, (Destination, Options)>);
+
+impl Wildcards {
+    fn insert(&mut self, filter: &Destination, options: Options) -> Option<Options> {
+        self.0.insert(format!("{}.", filter.name()), (filter.clone(), options)).map(|(_, previous)| previous)
+    }
+
+    fn remove(&mut self, filter: &Destination) -> Option<Options> {
+        self.0.remove(&format!("{}.", filter.name())).map(|(_, options)| options)
+    }
+
+    /// Visits the filters that begin with `prefix` and whose further levels may match `levels`.
+    fn search(
+        &self,
+        prefix: &mut String,
+        mut levels: Split<'_, char>,
+        visit: &mut impl FnMut(&(Destination, Options)),
+    ) {
+        let following = self.0.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        let mut candidates = following.take_while(|(key, _)| key.starts_with(prefix.as_str()));
+        let Some((first_key, first)) = candidates.next() else { return };
+        if candidates.next().is_none() {
+            return visit(first);
+        }
+        let (length, level) = (prefix.len(), levels.next());
+        if level.is_none() && first_key == prefix {
+            visit(first);
+        }
+        for branch in ["*", ">"].into_iter().chain(level) {
+            // `>` also matches the end of a topic.
+            if level.is_some() || branch == ">" {
+                prefix.extend([branch, "."]);
+                self.search(prefix, levels.clone(), visit);
+                prefix.truncate(length);
+            }
+        }
     }
 }
