@@ -104,3 +104,28 @@ async fn client_that_does_not_replay_a_lost_datagram_gets_an_error_and_a_reset()
     while receive(&socket).await[4] != RESET {}
     app.stop().await;
 }
+
+#[tokio::test]
+async fn peers_that_never_log_in_leave_connections_for_users() {
+    let config = "listen = ['udp://127.0.0.1:0', 'tcp://127.0.0.1:0']\nmax_connections = 8";
+    let app = admin_application(config).start().await.unwrap();
+    let [udp, tcp]: [SocketAddr; 2] =
+        [0, 1].map(|index| app.listen_urls()[index].split_once("://").unwrap().1.parse().unwrap());
+    let mut early = Peer::handshake(udp_proxy::start(udp, None).await).await;
+    early.open_connection().await;
+    let mut strangers = Vec::new();
+    for _ in 0..30 {
+        let socket = connect(udp).await;
+        let cookie = cookie_for(&socket, &command(FLUSH, 1, &[])).await;
+        cookie_for(&socket, &command(REPLAY, 2, &[1, cookie])).await;
+        strangers.push(socket);
+    }
+    let mut users = Vec::new();
+    for address in [tcp, udp_proxy::start(udp, None).await] {
+        let mut peer = Peer::handshake(address).await;
+        peer.open_connection().await;
+        users.push(peer);
+    }
+    early.open_and_send(&queue("orders"), &["still connected"]).await;
+    app.stop().await;
+}

@@ -321,7 +321,9 @@ async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, So
 }
 
 fn log_if_panicked(result: Result<(), JoinError>) {
-    if let Err(error) = result {
+    if let Err(error) = result
+        && error.is_panic()
+    {
         tracing::error!(%error, "connection task panicked");
     }
 }

@@ -295,6 +295,12 @@ impl Network {
         })
     }
 
+    /// Returns how many more connections the limit allows.
+    #[cfg(feature = "udp")]
+    pub(crate) fn free_connections(&self) -> usize {
+        self.0.connections.available_permits()
+    }
+
     /// Returns the number of connections that were refused because of a connection limit or a failed TLS handshake.
     #[must_use]
     pub fn refused_connections(&self) -> u64 {
