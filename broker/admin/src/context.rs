@@ -14,6 +14,7 @@ use corriere_core::time::Moment;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
 use corriere_net::security::{AccessDenied, Permission, Principal};
 use corriere_net::{Client, Network};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
@@ -191,6 +192,22 @@ impl Caller {
             Some(application) if self.principal.is_monitor() => application.members(),
             _ => Vec::new(),
         }
+    }
+
+    /// Describes what is wrong with the broker as a whole.
+    pub(crate) fn problems(&self, status: &BrokerStatus) -> Vec<String> {
+        let mut problems =
+            Vec::from_iter(self.broker().failed().now_or_never().map(|error| error.to_string()));
+        if let Some(reason) = &status.store_full {
+            problems.push(format!("the store is full: {reason}"));
+        }
+        if status.scrub.as_ref().is_some_and(|it| it.damage.is_some()) {
+            problems.push("the store is damaged; see the broker's log".to_owned());
+        }
+        for member in self.members().iter().filter(|it| !it.is_up) {
+            problems.push(format!("member `{}` of the cluster does not respond", member.name));
+        }
+        problems
     }
 
     /// Resolves a destination name from a request path and checks that the user has `permissions` on the

@@ -1,6 +1,7 @@
 //! Tests the read-only Jolokia endpoint.
 
 use corriere::broker::BrokerAccess;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::admin_client::AdminClient;
 use serde_json::{Value, json};
 
@@ -57,4 +58,68 @@ async fn bulk_request_reads_only_what_the_user_may_see_and_changes_nothing() {
     assert_eq!(answers[2]["status"], 400);
     assert_eq!(post(&bob)[1]["status"], 404);
     assert_eq!(client.call("GET /api/jolokia/version", "").0, 401);
+}
+
+fn broker_bean(name: &str) -> String {
+    format!("org.apache.activemq:type=Broker,brokerName={name}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queue_that_does_not_exist_now_is_empty_and_is_not_created() {
+    let (app, client) = start("").await;
+    let name = app.broker().unwrap().name();
+    let read = |broker: &str, queue: &str| {
+        let bean = format!("{},destinationType=Queue,destinationName={queue}", broker_bean(broker));
+        client.get(&format!("/api/jolokia/read/{bean}/QueueSize"))
+    };
+    let answer = read(name, "idle");
+    assert_eq!((&answer["status"], &answer["value"]), (&json!(200), &json!(0)), "{answer}");
+    assert_eq!(read("another", "idle")["status"], 404);
+    assert_eq!(read(name, "idle*")["status"], 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_bean_can_be_read_and_asked() {
+    let (app, client) = start("").await;
+    let bean = format!("{},service=Health", broker_bean(app.broker().unwrap().name()));
+    for (path, expected) in [
+        (format!("read/{bean}/CurrentStatus"), json!("Good")),
+        (format!("exec/{bean}/healthStatus"), json!("Good")),
+        (format!("exec/{bean}/healthList()"), json!([])),
+    ] {
+        assert_eq!(client.get(&format!("/api/jolokia/{path}"))["value"], expected, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscriptions_and_consumers_have_beans() {
+    let (app, client) = start("").await;
+    let name = app.broker().unwrap().name();
+    let factory = ConnectionFactory::from_url(&format!("vm://{name}?jms.clientID=billing")).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let durable = session.create_durable_consumer(&Destination::topic("news").unwrap(), "all").await.unwrap();
+    durable.close().await.unwrap();
+    let _consumer = session.create_consumer(&Destination::queue("orders").unwrap()).await.unwrap();
+    client.send("topics/news", 2);
+
+    let read = |bean: &str, attributes: &str| {
+        client.get(&format!("/api/jolokia/read/{bean}/{attributes}"))["value"].take()
+    };
+    let broker = broker_bean(name);
+    let subscription = format!(
+        "org.apache.activemq:brokerName={name},clientId=billing,consumerId=Durable(billing_all),destinationName=news,\
+         destinationType=Topic,endpoint=Consumer,type=Broker"
+    );
+    assert_eq!(read(&broker, "InactiveDurableTopicSubscribers"), json!([{ "objectName": subscription }]));
+    assert_eq!(
+        read(&subscription, "SubscriptionName,Active,PendingQueueSize"),
+        json!({ "SubscriptionName": "all", "Active": false, "PendingQueueSize": 2 })
+    );
+    let consumers = read(&format!("{broker},destinationType=Queue,destinationName=orders"), "Subscriptions");
+    assert_eq!(consumers, read(&broker, "QueueSubscribers"));
+    assert_eq!(
+        read(consumers[0]["objectName"].as_str().unwrap(), "ClientId,DestinationName,Durable"),
+        json!({ "ClientId": "billing", "DestinationName": "orders", "Durable": false })
+    );
 }

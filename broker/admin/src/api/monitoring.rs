@@ -49,12 +49,6 @@ fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
 pub(super) async fn overview(caller: Caller) -> Json<Overview> {
     let (context, status) = (&caller.context, caller.status());
     let storage = context.disk.read(&status).await;
-    let mut problems = Vec::from_iter(context.broker.failed().now_or_never().map(|error| error.to_string()));
-    problems.extend(status.store_full.map(|reason| format!("the store is full: {reason}")));
-    let members = caller.members();
-    for member in members.iter().filter(|it| !it.is_up) {
-        problems.push(format!("member `{}` of the cluster does not respond", member.name));
-    }
     let mut overview = Overview {
         broker: context.broker.name().to_owned(),
         user: caller.principal.user().map(ToString::to_string),
@@ -65,11 +59,11 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         memory_used: status.memory_used,
         memory_limit: status.memory_limit,
         storage,
-        problems,
+        problems: caller.problems(&status),
         subscriptions: caller.subscriptions().len(),
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,
-        members: members.len(),
+        members: caller.members().len(),
         ..Overview::default()
     };
     if overview.is_monitor {

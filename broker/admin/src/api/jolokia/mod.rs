@@ -5,6 +5,7 @@
 mod beans;
 mod name;
 mod request;
+mod subscriptions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use self::beans::Beans;
+use self::beans::{Bean, Beans};
 use self::name::{MAX_PATTERN_BYTES, Pattern};
 use self::request::{Attribute, Request};
 use crate::context::{Caller, Context};
@@ -91,7 +92,7 @@ async fn respond(caller: Caller, requests: Value, ignores_errors: bool) -> ApiRe
 
 /// Answers the requests of one HTTP request.
 struct Agent<'a> {
-    beans: &'a Beans,
+    beans: &'a Beans<'a>,
     unix_seconds: u64,
     ignores_errors: bool,
     /// The number of values in the answers so far.
@@ -123,7 +124,7 @@ impl Agent<'_> {
             );
             return Err(Failure::Invalid(reason));
         }
-        match request.operation.to_lowercase().as_str() {
+        match request.kind.to_lowercase().as_str() {
             "version" => Ok(
                 json!({ "agent": env!("CARGO_PKG_VERSION"), "protocol": "7.2", "info": { "product": "corriere" } }),
             ),
@@ -133,8 +134,11 @@ impl Agent<'_> {
                 Ok(found.iter().map(|(name, _)| name.to_string()).collect())
             }
             "read" => descend(self.read(&request)?, request.path.as_deref().unwrap_or_default()),
+            "exec" => self.beans.execute(&pattern_of(&request)?, &request.operation).ok_or_else(|| {
+                Failure::Unsupported("the only operations are `healthStatus` and `healthList`".to_owned())
+            }),
             other => Err(Failure::Unsupported(format!(
-                "the request type `{other}` is not available; expected `read`, `search` or `version`"
+                "the request type `{other}` is not available; expected `read`, `search`, `exec` or `version`"
             ))),
         }
     }
@@ -143,16 +147,14 @@ impl Agent<'_> {
         let (beans, pattern, wanted) = (self.beans, pattern_of(request)?, request.attributes());
         let found = beans.find(&pattern);
         if found.is_empty() {
-            return Err(Failure::NoBean(request.mbean.clone()));
+            let unused = beans.find_unused(&pattern).ok_or_else(|| Failure::NoBean(request.mbean.clone()))?;
+            let values = self.values_of(&unused, wanted)?;
+            return self.select(request, values);
         }
         self.count(found.len())?;
         let mut by_name = Map::new();
-        for (name, destination) in found {
-            let mut values = Map::new();
-            for (attribute, value) in beans.read(destination, wanted) {
-                self.count(value.as_array().map_or(1, Vec::len))?;
-                values.insert(attribute.to_owned(), value);
-            }
+        for (name, bean) in found {
+            let values = self.values_of(&bean, wanted)?;
             if !pattern.has_wildcard {
                 return self.select(request, values);
             }
@@ -164,6 +166,15 @@ impl Agent<'_> {
             return Err(Failure::NoAttribute(wanted.join(",")));
         }
         Ok(Value::Object(by_name))
+    }
+
+    fn values_of(&mut self, bean: &Bean<'_>, wanted: &[String]) -> Result<Map<String, Value>, Failure> {
+        let mut values = Map::new();
+        for (attribute, value) in self.beans.read(bean, wanted) {
+            self.count(value.as_array().map_or(1, Vec::len))?;
+            values.insert(attribute.to_owned(), value);
+        }
+        Ok(values)
     }
 
     /// Returns the answer about a single bean, which must have all the requested attributes.

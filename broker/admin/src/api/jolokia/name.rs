@@ -54,6 +54,10 @@ impl<'a> Pattern<'a> {
         Some(Self { domain, keys, allows_other_keys, has_wildcard: text.contains(['*', '?']) })
     }
 
+    pub(super) fn value(&self, key: &str) -> Option<&'a str> {
+        self.keys.get(key).copied()
+    }
+
     pub(super) fn matches(&self, name: &Name) -> bool {
         (self.allows_other_keys || self.keys.len() == name.0.len())
             && self.keys.iter().all(|(key, pattern)| name.0.get(*key).is_some_and(|it| glob(pattern, it)))

@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 #[serde(default)]
 pub(super) struct Request {
     #[serde(rename = "type")]
-    pub(super) operation: String,
+    pub(super) kind: String,
     pub(super) mbean: String,
+    /// The operation of an `exec`.
+    pub(super) operation: String,
     pub(super) attribute: Option<Attribute>,
     /// The keys and indexes that lead to a part of the value.
     pub(super) path: Option<String>,
@@ -38,13 +40,17 @@ impl Request {
     }
 }
 
-/// Converts `TYPE/MBEAN/ATTRIBUTES/PATH` to the JSON form.
+/// Converts `TYPE/MBEAN/ATTRIBUTES/PATH` or `exec/MBEAN/OPERATION` to the JSON form.
 pub(super) fn from_url(path: &str) -> Value {
     let mut parts = split(path).into_iter();
-    let operation = parts.next().unwrap_or_else(|| "version".to_owned());
-    let mut request = json!({ "type": operation });
+    let kind = parts.next().unwrap_or_else(|| "version".to_owned());
+    let mut request = json!({ "type": kind });
     if let Some(mbean) = parts.next() {
         request["mbean"] = json!(mbean);
+    }
+    if kind.eq_ignore_ascii_case("exec") {
+        request["operation"] = json!(parts.next().unwrap_or_default());
+        return request;
     }
     if let Some(list) = parts.next() {
         let names: Vec<_> = list.split(',').collect();

@@ -47,6 +47,9 @@ fn damage_without_a_good_copy_is_reported_by_queue_and_is_no_configuration_error
         r#"corriere_destination_damaged_messages{kind="queue",destination="archive"}"#,
         1,
     );
+    let health = "/api/jolokia/read/org.apache.activemq:service=Health,*/CurrentStatus";
+    let (_, answer) = get(members.ports[0].admin, health).unwrap();
+    assert!(answer.contains("Getting Worried") && answer.contains("the store is damaged"), "{answer}");
     let (code, output) = members.operate("status");
     assert!(code == Some(3) && output.contains("damaged"), "{output}");
     members.terminate(0);
