@@ -23,7 +23,9 @@ fn documented_differences() -> BTreeSet<&'static str> {
 async fn compare(default_seed: u64, rounds: u32) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(default_seed);
     println!("CORRIERE_SEED={seed}");
-    let config = format!("[broker]\nname = 'tolerance-{rounds}'\nlisten = ['tcp://127.0.0.1:0', 'stomp://127.0.0.1:0']");
+    let config = format!(
+        "[broker]\nname = 'tolerance-{rounds}'\nlisten = ['tcp://127.0.0.1:0', 'stomp://127.0.0.1:0']"
+    );
     let app = start_application(&config).await;
     let [openwire, stomp] = app.listen_urls().try_into().unwrap();
     let arguments = [openwire, stomp, seed.cast_signed().to_string(), rounds.to_string()];

@@ -58,7 +58,8 @@ fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
         (Stomp, send(&format!("amq-msg-type:stream\n\n{nested}\0DISCONNECT\n\n\0")), "recursion limit"),
         (
             Stomp,
-            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0DISCONNECT\n\n\0", "(".repeat(9_000)).into(),
+            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0DISCONNECT\n\n\0", "(".repeat(9_000))
+                .into(),
             "nesting",
         ),
         (WebSocket, [ENDLESS_FRAME, b"CONNECT\n\n", flood.as_bytes()].concat(), "limit of 65536 bytes"),

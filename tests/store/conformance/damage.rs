@@ -99,7 +99,8 @@ struct Contents {
 impl Contents {
     fn of(store: &JournalStore) -> Self {
         let (recovered, mut contents) = (store.contents().unwrap(), Self::default());
-        let mut recipients = Vec::from_iter(recovered.queues.iter().map(|it| Recipient::from(it.destination.clone())));
+        let mut recipients =
+            Vec::from_iter(recovered.queues.iter().map(|it| Recipient::from(it.destination.clone())));
         for it in &recovered.subscriptions {
             recipients.push(Recipient::Subscription(it.subscription.clone()));
             let definition = (&it.subscription, &it.topic, it.no_local, &it.selector, it.shared);
@@ -124,7 +125,9 @@ impl Contents {
         let ids = listed.iter().map(|(_, message)| message.stored).collect();
         store.load(ids, Box::new(move |loaded| _ = sender.send(loaded)));
         store.step();
-        for ((recipient, listed), (StoredId(id), loaded)) in listed.into_iter().zip(result.try_recv().unwrap()) {
+        for ((recipient, listed), (StoredId(id), loaded)) in
+            listed.into_iter().zip(result.try_recv().unwrap())
+        {
             let Ok(message) = loaded else {
                 contents.errors += 1;
                 continue;
@@ -159,12 +162,18 @@ impl Contents {
     fn assert_matches(&self, found: &Self, damage: &Damage) {
         let missing = self.missing_from(found);
         assert_eq!(missing.is_empty(), found.errors == 0, "missing: {missing:?}");
-        assert_eq!(found.order, Vec::from_iter(self.order.iter().copied().filter(|id| !missing.contains(id))));
+        assert_eq!(
+            found.order,
+            Vec::from_iter(self.order.iter().copied().filter(|id| !missing.contains(id)))
+        );
         assert_eq!((&found.subscriptions, &found.facts), (&self.subscriptions, &self.facts));
         assert_eq!((&found.prepared, &found.producers), (&self.prepared, &self.producers));
         let changed = found.states.iter().filter(|(id, state)| self.states[*id] != **state).count();
         // These slots are written without an fsync, so a damaged one counts as torn.
-        assert!(changed <= usize::from(damage.file.ends_with("attempts")), "{changed} delivery states differ");
+        assert!(
+            changed <= usize::from(damage.file.ends_with("attempts")),
+            "{changed} delivery states differ"
+        );
     }
 }
 
@@ -190,7 +199,8 @@ impl Damage {
         let file = random.pick(&files).clone();
         let contents = disk.contents(&file);
         let (blocks, _) = contents.as_chunks::<32>();
-        let used = Vec::from_iter((0..blocks.len()).filter(|block| blocks[*block] != [blocks[*block][0]; 32]));
+        let used =
+            Vec::from_iter((0..blocks.len()).filter(|block| blocks[*block] != [blocks[*block][0]; 32]));
         let offset = if used.is_empty() || random.one_in(10) {
             random.below(contents.len() as u64)
         } else {
@@ -210,7 +220,9 @@ impl Damage {
 fn flips_in(disk: &SimFileSystem, text: &str) -> Vec<Damage> {
     let contents = disk.contents(CHECKPOINT);
     let mut flips = Vec::new();
-    for (page, bytes) in contents.chunks(4_096).enumerate().filter(|(_, page)| page.contains(&text.as_bytes()[0])) {
+    for (page, bytes) in
+        contents.chunks(4_096).enumerate().filter(|(_, page)| page.contains(&text.as_bytes()[0]))
+    {
         for (offset, _) in bytes.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes()) {
             let offset = (4_096 * page + offset + text.len() - 1) as u64;
             flips.push(Damage { file: CHECKPOINT.into(), offset, bit: 0, bytes: 1 });
@@ -260,7 +272,8 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
     let facts = expected.facts.iter().filter(|it| it.message.is_none_or(|id| !missing.contains(&id.0)));
     assert_eq!(found.facts, Vec::from_iter(facts.cloned()));
     if !is_noted("index page") {
-        let (kept, extra): (Vec<u64>, Vec<u64>) = found.order.iter().partition(|id| expected.order.contains(id));
+        let (kept, extra): (Vec<u64>, Vec<u64>) =
+            found.order.iter().partition(|id| expected.order.contains(id));
         assert_eq!(kept, Vec::from_iter(expected.order.iter().copied().filter(|id| !missing.contains(id))));
         assert!(extra.iter().all(|id| is_noted(&format!("message {id} of"))), "{extra:?}");
     }
@@ -301,7 +314,8 @@ fn copy(disk: &SimFileSystem) -> SimFileSystem {
 fn run(seed: u64, flips: u64) {
     println!("CORRIERE_SEED={seed}");
     let mut random = Random::new(seed);
-    let disks = [filled(false), filled(true)].map(|disk| (Contents::after_start(&disk, STORE).unwrap(), disk));
+    let disks =
+        [filled(false), filled(true)].map(|disk| (Contents::after_start(&disk, STORE).unwrap(), disk));
     let backup = back_up(&open(&copy(&disks[0].1), STORE).unwrap()).unwrap();
     for flip in 0..flips {
         let (expected, original) = random.pick(&disks);
@@ -423,7 +437,9 @@ fn scrubber_finds_damage_that_the_page_cache_hides() {
     medium.set_len(16 << 20).unwrap();
     std::fs::create_dir(&mounted.0).unwrap();
     assert!(Command::new("mkfs.ext4").args(["-q", "-b", "4096"]).arg(&image).status().unwrap().success());
-    assert!(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mounted.0).status().unwrap().success());
+    assert!(
+        Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&mounted.0).status().unwrap().success()
+    );
     let store = open_on(Arc::new(Disk), mounted.0.join("store")).unwrap();
     let large = Message::from_text("in a large file".to_owned() + &" ".repeat(100_000));
     write(&store, vec![send_message(1, Arc::new(Message::from_text("in a segment")))]);
@@ -431,11 +447,14 @@ fn scrubber_finds_damage_that_the_page_cache_hides() {
     store.checkpoint().unwrap();
 
     let contents = std::fs::read(&image).unwrap();
-    for (text, file) in [("in a segment", ".journal"), ("in a large file", ".large"), ("queue://orders", "state")] {
+    for (text, file) in
+        [("in a segment", ".journal"), ("in a large file", ".large"), ("queue://orders", "state")]
+    {
         assert_eq!(store.scrub().damage, None);
         let copies = contents.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes());
         let offsets = Vec::from_iter(copies.map(|(offset, _)| offset as u64));
-        let overwrite = |byte: u8| offsets.iter().for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap());
+        let overwrite =
+            |byte: u8| offsets.iter().for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap());
         overwrite(b'X');
         let damage = store.scrub().damage.unwrap_or_else(|| panic!("the damage {text} was not found"));
         assert!(damage.contains(file), "{damage}");

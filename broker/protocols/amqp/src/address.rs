@@ -20,7 +20,11 @@ pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
 /// from `kind`. If neither is given, the destination is a queue.
 pub(crate) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Destination> {
     let kind = kind.unwrap_or(DestinationKind::Queue);
-    let parse = if address.starts_with('/') || address.contains('?') { parse_destination } else { Destination::parse };
+    let parse = if address.starts_with('/') || address.contains('?') {
+        parse_destination
+    } else {
+        Destination::parse
+    };
     parse(address, kind).map_err(|error| Condition::INVALID_FIELD.error(error))
 }
 

@@ -142,7 +142,13 @@ impl Inbound {
     }
 
     fn enqueue(&mut self, kind: Kind, packet_id: NonZeroU16, topic: Option<&Destination>) -> Operation {
-        self.responses.push_back(Response { kind, packet_id, topic: topic.cloned(), refusal: None, outcome: None });
+        self.responses.push_back(Response {
+            kind,
+            packet_id,
+            topic: topic.cloned(),
+            refusal: None,
+            outcome: None,
+        });
         Operation::Respond(self.first_response + self.responses.len() as u64 - 1)
     }
 

@@ -140,7 +140,11 @@ impl Connection<'_> {
                 None => return Ok(()),
             }
         };
-        self.driver.track(Request { receipt: receipt.map(str::to_owned), kind, refusal: None }, outcome, cost);
+        self.driver.track(
+            Request { receipt: receipt.map(str::to_owned), kind, refusal: None },
+            outcome,
+            cost,
+        );
         Ok(())
     }
 

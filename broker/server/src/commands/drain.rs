@@ -4,7 +4,7 @@
 //! ids make a repetition harmless, so the command keeps no state of its own. An import bypasses routing, so a message
 //! reaches only the queue or subscription that held it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::io::{self, IsTerminal};
 use std::num::NonZeroU32;
@@ -37,6 +37,12 @@ const RESUME_WARNING: &str = "Corriere is not empty. If an earlier drain was int
     unless Corriere still has the duplicate ids; see `broker.duplicate_id_window` and `broker.duplicate_id_cache_size`";
 const SCHEDULE_WARNING: &str =
     "a scheduled message that comes due while it is being moved, or during an interruption, can arrive twice";
+/// What the drain can neither move nor count.
+pub(super) const NEVER_MOVED: &str = "the drain does not move retained messages (of MQTT or of a \
+    `subscriptionRecoveryPolicy`), MQTT sessions and wills, the messages of temporary queues and non-durable \
+    subscribers, delivery counts, the pauses of queues, or the remembered selectors of virtual topics";
+const SELECTION_WARNING: &str =
+    "--queue leaves all other queues, the durable subscriptions and the scheduled messages on ActiveMQ";
 const MAX_JOBS_PER_IMPORT: usize = 1_000;
 /// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
 const NETWORK_SUBSCRIPTION_PREFIX: &str = "NC-DS_";
@@ -100,14 +106,24 @@ impl Options {
         }
         if self.queue.is_empty() {
             terminal.warn(SCHEDULE_WARNING);
+        } else {
+            terminal.warn(SELECTION_WARNING);
         }
+        terminal.warn(NEVER_MOVED);
         let target = api.url();
         terminal
             .confirm(&format!("remove the messages from {address} and add them to Corriere at {target}"))?;
 
         let bar = progress("Draining", None);
-        let mut drain =
-            Drain { source, api, only: self.queue, bar, rows: BTreeMap::new(), single_jobs: HashSet::new() };
+        let mut drain = Drain {
+            source,
+            api,
+            only: self.queue,
+            bar,
+            rows: BTreeMap::new(),
+            single_jobs: HashSet::new(),
+            not_copied: BTreeSet::new(),
+        };
         let result = Box::pin(drain.run()).await;
         drain.bar.finish_and_clear();
         let rows: Vec<Row> =
@@ -115,6 +131,12 @@ impl Options {
         terminal.table(&rows, &["SOURCE", "MOVED", "LEFT BEHIND"], |row| {
             vec![row.source.clone(), row.moved.to_string(), row.left_behind.clone().unwrap_or_default()]
         })?;
+        for (part, advice) in &drain.not_copied {
+            terminal.warn(&format!(
+                "{} is empty, and was not created on Corriere: {advice}",
+                part.to_string().escape_debug()
+            ));
+        }
         result.context("the drain has stopped; run the command again to resume it")?;
         if rows.iter().any(|row| row.left_behind.is_some()) {
             let advice = "ActiveMQ is not empty; remove the causes and run the command again";
@@ -191,6 +213,8 @@ struct Drain {
     rows: BTreeMap<Part, Row>,
     /// The [`job_key`] of each job with a single delivery that this run has copied.
     single_jobs: HashSet<(String, u64)>,
+    /// The empty queues and subscriptions that Corriere does not get, each with advice. They do not fail the drain.
+    not_copied: BTreeSet<(Part, &'static str)>,
 }
 
 impl Drain {
@@ -305,7 +329,10 @@ impl Drain {
                     self.move_messages(&mut reader, &part, &section, survey.time).await
                 }
             }
-            _ => expect_empty(&mut reader, "the name is not valid in Corriere").await,
+            _ => {
+                let checked = expect_empty(&mut reader, "the name is not valid in Corriere").await;
+                checked.map(|()| _ = self.not_copied.insert((part, "its name is not valid there")))
+            }
         };
         reader.close().await;
         result
@@ -332,13 +359,18 @@ impl Drain {
             no_local: subscription.no_local,
         });
         let mut reader = self.source.subscription(subscription).await?;
+        let part = Part::Subscription(subscription.clone());
         let result = if subscription.name.starts_with(NETWORK_SUBSCRIPTION_PREFIX) {
-            expect_empty(&mut reader, "a network connector has not forwarded its messages").await
+            let checked =
+                expect_empty(&mut reader, "a network connector has not forwarded its messages").await;
+            checked
+                .map(|()| _ = self.not_copied.insert((part, "replace its network connector with a bridge")))
         } else if MQTT_SUBSCRIPTION_PREFIXES.iter().any(|prefix| subscription.name.starts_with(*prefix)) {
             // No MQTT client would read the copy, and it would collect messages forever.
-            expect_empty(&mut reader, "an MQTT client has not received its messages").await
+            let checked = expect_empty(&mut reader, "an MQTT client has not received its messages").await;
+            let advice = "its MQTT client gets nothing until it subscribes again";
+            checked.map(|()| _ = self.not_copied.insert((part, advice)))
         } else {
-            let part = Part::Subscription(subscription.clone());
             self.move_messages(&mut reader, &part, &section, survey.time).await
         };
         reader.close().await;

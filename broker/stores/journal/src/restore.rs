@@ -108,7 +108,11 @@ fn stage(files: &Arc<dyn FileSystem>, input: impl Read, replacement: &Replacemen
 }
 
 /// Durably writes the backup's files, and returns the options with which to open them.
-fn extract(files: &dyn FileSystem, mut reader: Reader<impl Read>, directory: &Path) -> io::Result<JournalOptions> {
+fn extract(
+    files: &dyn FileSystem,
+    mut reader: Reader<impl Read>,
+    directory: &Path,
+) -> io::Result<JournalOptions> {
     let mut has_checkpoint = false;
     let mut options = JournalOptions { max_file_length: 0, ..JournalOptions::new(directory) };
     while let Some(entry) = reader.next_entry()? {

@@ -15,8 +15,8 @@ use corriere_store::fs::OpenMode;
 use corriere_store::{ScrubStatus, StoreError, StoredId};
 use parking_lot::{Condvar, Mutex};
 
-use crate::checkpoint::{CheckpointError, Scratch};
 use crate::checkpoint::checkpointer::Checkpointer;
+use crate::checkpoint::{CheckpointError, Scratch};
 use crate::directory::Directory;
 use crate::format::lsn::Lsn;
 use crate::format::record::{StoredMessage, record_at};
@@ -189,7 +189,9 @@ impl Pass<'_> {
         for run in runs.flat_map(|run| run.chunks(RECORDS_PER_READ)) {
             let (first, last) = (&run[0][0].1, &run[run.len() - 1][0].1);
             let length = last.lsn.0 - first.lsn.0 + u64::from(last.length);
-            self.pace(first.large.map_or(length, |large| large.length).max(run.len() as u64 * MIN_MESSAGE_BYTES))?;
+            self.pace(
+                first.large.map_or(length, |large| large.length).max(run.len() as u64 * MIN_MESSAGE_BYTES),
+            )?;
             let is_intact = run.len() > 1
                 && self.read_journal(first.lsn, length).is_ok_and(|bytes| {
                     let mut lsns = run.iter().map(|recipients| recipients[0].1.lsn);

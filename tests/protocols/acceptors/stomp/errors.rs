@@ -69,7 +69,9 @@ async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_mess
             if is_settling {
                 peer.settle("ACK\ntransaction:t", &order).await;
             }
-            peer.exchange(&format!("SEND\ntransaction:t\ndestination:{refused}"), "").await.expect("ERROR", "");
+            peer.exchange(&format!("SEND\ntransaction:t\ndestination:{refused}"), "")
+                .await
+                .expect("ERROR", "");
             peer.exchange("COMMIT\ntransaction:t", "").await.expect("ERROR", "rolled back");
         }
         assert_eq!(peer.rest().await, "\n");
@@ -86,7 +88,9 @@ async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_mess
 async fn connection_ends_if_a_frame_has_no_recognisable_end() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp(server.url()).await;
-    peer.exchange("SEND\ndestination:q\ncontent-length:1", "ab").await.expect("ERROR", "does not end with NUL");
+    peer.exchange("SEND\ndestination:q\ncontent-length:1", "ab")
+        .await
+        .expect("ERROR", "does not end with NUL");
     assert_eq!(peer.rest().await, "\n");
 }
 

@@ -231,7 +231,8 @@ fn convert(buffer: &mut Vec<u8>, message: &Message) {
         fields.optional(group_sequence.map(i32::cast_unsigned), Writer::uint);
     });
 
-    let mut remaining = properties.iter().filter(|(name, item)| is_application_property(name, item)).peekable();
+    let mut remaining =
+        properties.iter().filter(|(name, item)| is_application_property(name, item)).peekable();
     if remaining.peek().is_some() {
         value::encode_map(writer.described(APPLICATION_PROPERTIES), remaining);
     }

@@ -10,5 +10,6 @@ pub use body::{BodyType, decode_body, encode_body, to_json};
 pub use destination::{destination_prefix, parse_destination};
 pub use error::{MappingError, excerpt, parse_value};
 pub use headers::{
-    MAX_HEADER_BYTES, MAX_HEADERS, content_type, is_reserved_header, property_text, set_header, visible_properties,
+    MAX_HEADER_BYTES, MAX_HEADERS, content_type, is_reserved_header, property_text, set_header,
+    visible_properties,
 };

@@ -46,7 +46,12 @@ impl Destinations {
     }
 
     /// Returns the temporary destination with the alias `name`, which is created on first use.
-    async fn temporary(&mut self, name: &str, kind: DestinationKind, upstream: &Upstream) -> Result<Destination> {
+    async fn temporary(
+        &mut self,
+        name: &str,
+        kind: DestinationKind,
+        upstream: &Upstream,
+    ) -> Result<Destination> {
         if let Some(destination) = self.temporaries.get(name) {
             return Ok(destination.clone());
         }

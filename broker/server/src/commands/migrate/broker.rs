@@ -6,6 +6,7 @@ use super::connectors::split_query;
 use super::output::quote;
 use super::translator::{Translator, encode};
 use super::xml::Element;
+use crate::commands::drain::NEVER_MOVED;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -44,6 +45,11 @@ impl Translator {
                 "persistent",
                 "run `corriere broker --in-memory`, or messages survive a restart",
             );
+            self.note(
+                broker,
+                "persistent",
+                "the drain needs a store, so consume ActiveMQ's messages before you switch",
+            );
             for store in stores {
                 store.skip();
             }
@@ -51,6 +57,7 @@ impl Translator {
         }
         self.set(store, "broker", format!("data_directory = {}", quote(&directory.to_string_lossy())));
         self.note(store, "", "the new store starts empty; check `data_directory`, and move the messages");
+        self.note(store, "", NEVER_MOVED);
 
         let database = self.database_url(store, beans);
         let is_journaled = database.is_some() && store.name.starts_with("journal");

@@ -101,7 +101,8 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
         );
     }
     activemq.execute("release");
-    server.run(&activemq.drain_arguments, 0);
+    let report = server.run(&activemq.drain_arguments, 0);
+    assert!(report.contains("AT_LEAST_ONCE:sensors of device is empty, and was not created"), "{report}");
     let report = server.run(&format!("{} --json", activemq.drain_arguments), 0);
     assert_eq!(report.lines().next(), Some("[]"));
     let report = server.run(&format!("{} --queue misspelt", activemq.drain_arguments), 2);
@@ -151,6 +152,16 @@ fn drain_warns_of_duplicates_before_it_asks_to_continue() {
         report.starts_with("warning: Corriere is not empty") && report.contains("pass --yes"),
         "{report}"
     );
+}
+
+#[test]
+fn drain_says_what_it_never_moves_before_it_asks_to_continue() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = Server::start(directory.path(), "");
+    let report = server.run(&format!("migrate --drain {}", server.url), 2);
+    for expected in ["does not move retained messages", "MQTT sessions", "pass --yes"] {
+        assert!(report.contains(expected), "{report}");
+    }
 }
 
 #[test]

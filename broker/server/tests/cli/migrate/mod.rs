@@ -73,6 +73,7 @@ fn example_in_the_guide_is_what_the_command_prints() {
     let (_directory, migration) = migrate(xml);
     assert_eq!(migration.settings, toml.trim().replace("\n\n", "\n"));
     migration.assert_changes(&["7 <transportConnector> uri: listens on 127.0.0.1 instead of 0.0.0.0"]);
+    assert!(migration.output.contains("the drain does not move retained messages"), "{}", migration.output);
 }
 
 #[test]

@@ -50,7 +50,9 @@ impl RawFile<'_> {
                 Some(page) if page[0] == BRANCH => {
                     // A header of 8 bytes and a checksum of 16 bytes for each child precede the page numbers.
                     let children = count(page) + 1;
-                    pending.extend((0..children).rev().map(|child| page_at(page, 8 + 16 * children + 8 * child)));
+                    pending.extend(
+                        (0..children).rev().map(|child| page_at(page, 8 + 16 * children + 8 * child)),
+                    );
                 }
                 Some(page) => rows.extend(read_leaf(table, page)),
                 None => rows.push(None),

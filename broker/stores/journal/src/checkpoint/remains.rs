@@ -65,7 +65,8 @@ impl Remains {
         let found = file.rows(table);
         let mut gaps = find_gaps(&found);
         let mut found: Vec<_> = found.into_iter().flatten().collect();
-        let mismatch = digest.map(|digest| found.iter().fold(digest, |all, it| all ^ stored_checksum(&it.sealed)));
+        let mismatch =
+            digest.map(|digest| found.iter().fold(digest, |all, it| all ^ stored_checksum(&it.sealed)));
         // One bit differs if a row was replaced while a bit of its checksum was flipped.
         if mismatch.is_some_and(|bits| bits.count_ones() <= 1) {
             gaps.clear();
@@ -106,7 +107,9 @@ impl Remains {
         self.doubt(table, gap.after.as_deref(), gap.before.as_deref());
         let consequence = match table {
             Table::Queues | Table::Subscriptions => "older copies are used, so a deleted one may reappear",
-            Table::Facts => "facts, such as duplicate ids, pauses and MQTT filters, may be missing or outdated",
+            Table::Facts => {
+                "facts, such as duplicate ids, pauses and MQTT filters, may be missing or outdated"
+            }
             Table::Producers => "a message that its producer sends again may not be detected as a duplicate",
             _ => "their messages are searched in the journal",
         };
@@ -153,7 +156,9 @@ impl Remains {
             true
         };
         references.retain(|(stored, it)| adopt(it.queue, it.sequence, *stored..=*stored));
-        pages.retain(|((queue, first), page)| adopt(*queue, first + page.last_slot(), page.min_id..=page.max_id));
+        pages.retain(|((queue, first), page)| {
+            adopt(*queue, first + page.last_slot(), page.min_id..=page.max_id)
+        });
     }
 }
 

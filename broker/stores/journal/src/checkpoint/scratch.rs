@@ -29,7 +29,10 @@ impl Scratch {
     }
 
     /// Verifies the `contents` of a checkpoint file that was last written at `expected`, and returns its rows.
-    pub(crate) fn verify(contents: Vec<u8>, expected: CheckpointPosition) -> Result<Snapshot, CheckpointError> {
+    pub(crate) fn verify(
+        contents: Vec<u8>,
+        expected: CheckpointPosition,
+    ) -> Result<Snapshot, CheckpointError> {
         let copy = InMemoryBackend::new();
         copy.set_len(contents.len() as u64)?;
         copy.write(0, &contents)?;

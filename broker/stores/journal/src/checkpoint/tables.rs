@@ -78,7 +78,12 @@ impl<'a> Writer<'a> {
         Ok(Self { tables, digests, buffer: Vec::new() })
     }
 
-    fn put(&mut self, table: Table, key: &[u8], encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), redb::Error> {
+    fn put(
+        &mut self,
+        table: Table,
+        key: &[u8],
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), redb::Error> {
         self.buffer.clear();
         encode(&mut self.buffer);
         let checksum = table.seal(key, &mut self.buffer);
@@ -179,10 +184,12 @@ pub(super) fn read(transaction: &ReadTransaction) -> Result<(Snapshot, Checkpoin
         found = Some(values::position(value)?);
         Ok(())
     })?;
-    let (digests, position, counters) = found.ok_or_else(|| damaged(Table::Position, "the row is missing"))?;
+    let (digests, position, counters) =
+        found.ok_or_else(|| damaged(Table::Position, "the row is missing"))?;
     let mut snapshot = Snapshot { counters, ..Snapshot::default() };
     for (table, expected) in Table::CONTENTS.into_iter().zip(digests) {
-        let digest = for_each_row(transaction, table, |key, value| add_row(&mut snapshot, table, key, value))?;
+        let digest =
+            for_each_row(transaction, table, |key, value| add_row(&mut snapshot, table, key, value))?;
         if digest != expected {
             return Err(damaged(table, "a row is missing or outdated"));
         }

@@ -15,7 +15,11 @@ use crate::format::lsn::Lsn;
 use crate::format::record::{put_state, read_state};
 use crate::index::{Counters, Operation, Owner, Page, QueueState, Reference};
 
-pub(super) fn encode_position(digests: &Digests, position: CheckpointPosition, counters: Counters) -> Vec<u8> {
+pub(super) fn encode_position(
+    digests: &Digests,
+    position: CheckpointPosition,
+    counters: Counters,
+) -> Vec<u8> {
     let CheckpointPosition { epoch, tail, durable, segment_bytes } = position;
     let Counters { last_id, transaction, prepared, queues } = counters;
     let numbers = [epoch, tail.0, durable.0, segment_bytes, last_id.0, transaction, prepared, queues];

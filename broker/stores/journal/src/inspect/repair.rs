@@ -120,7 +120,11 @@ struct Salvage {
 
 impl Salvage {
     /// Returns the state that the remains of the checkpoint and the journal add up to.
-    fn run(view: &DirectoryView, remains: Remains, report: &mut RepairReport) -> Result<Snapshot, InspectError> {
+    fn run(
+        view: &DirectoryView,
+        remains: Remains,
+        report: &mut RepairReport,
+    ) -> Result<Snapshot, InspectError> {
         let mut salvage = Self::new(view, remains, report)?;
         salvage.replay_journal(view, report)?;
         salvage.finish(view, report)

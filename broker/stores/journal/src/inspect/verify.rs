@@ -75,10 +75,7 @@ pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyRep
 ///
 /// # Errors
 /// Fails if a broker could not start on the directory.
-pub fn verify_messages(
-    files: &Arc<dyn FileSystem>,
-    directory: &Path,
-) -> Result<VerifyReport, InspectError> {
+pub fn verify_messages(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyReport, InspectError> {
     let view = DirectoryView::open(files, directory)?;
     let (snapshot, ..) = view.state()?;
     let mut report = VerifyReport::default();

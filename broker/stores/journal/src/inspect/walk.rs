@@ -251,7 +251,8 @@ impl<'a> Walk<'a> {
                 record::peek_unchecked(rest).filter(|(length, _)| ends_at_boundary(rest, *length))
             {
                 // The length may be what is damaged, and must not hide the records that follow.
-                let is_intact = |at: &u32| record::record_at(&rest[*at as usize..], Lsn(lsn.0 + u64::from(*at))).is_ok();
+                let is_intact =
+                    |at: &u32| record::record_at(&rest[*at as usize..], Lsn(lsn.0 + u64::from(*at))).is_ok();
                 let length = (1..length).find(is_intact).unwrap_or(length);
                 range.lost.push(LostRecord { offset: offset + cursor as u64, length, stored });
                 cursor += length as usize;

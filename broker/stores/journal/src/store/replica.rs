@@ -86,6 +86,11 @@ impl JournalStore {
         for (stored, length) in segments.large_files() {
             files.push(ExportedFile { path: segments.large_path(stored), used: length, length });
         }
-        Ok(Export { checkpoint, files, position: checkpointer.position, _pin: Arc::clone(&checkpointer.exports) })
+        Ok(Export {
+            checkpoint,
+            files,
+            position: checkpointer.position,
+            _pin: Arc::clone(&checkpointer.exports),
+        })
     }
 }

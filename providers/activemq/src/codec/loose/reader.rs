@@ -204,7 +204,9 @@ fn decode_irregular_text(bytes: &[u8]) -> Option<Arc<str>> {
             surrogates.push(0xd000 | (u16::from(second & 0x3f) << 6) | u16::from(third & 0x3f));
             rest = after;
         }
-        text.extend(char::decode_utf16(surrogates.drain(..)).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)));
+        text.extend(
+            char::decode_utf16(surrogates.drain(..)).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER)),
+        );
         if let Some(after) = rest.strip_prefix(b"\xc0\x80") {
             text.push('\0');
             rest = after;
