@@ -32,7 +32,7 @@ async fn confirms_each_order_once(app: TestApp) {
 }
 
 #[test]
-fn guide_shows_this_example_and_its_report() {
+fn guide_and_readme_show_this_example_and_its_report() {
     let guide = include_str!("../../../docs/guide/fault-tests.md");
     let source =
         include_str!("guide.rs").replacen("#[should_panic(expected = \"2 e-mails were sent\")]\n", "", 1);
@@ -41,4 +41,9 @@ fn guide_shows_this_example_and_its_report() {
 
     let report = super::report_of(confirms_each_order_once);
     assert!(guide.contains(&format!("```text\n{report}\n```")), "{report}");
+
+    // The README leaves out the imports, the bean and the report's advice.
+    let readme = include_str!("../../../README.md");
+    assert!(readme.contains(&example[example.find("#[jms_listener").unwrap()..]), "{example}");
+    assert!(readme.contains(report.split("\n\n").next().unwrap()), "{report}");
 }
