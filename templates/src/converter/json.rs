@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::content_type::declares_format;
 use super::json_body::{JsonBody, error_path, read_from};
-use super::json_writer::write_json;
 use super::{ConversionError, MessageConverter, Visit};
 
 pub(super) const APPLICATION_JSON: &str = "application/json";
@@ -50,7 +49,7 @@ impl JsonConverter {
 
     pub(super) fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         let mut buffer = BUFFER.take();
-        write_json(&mut buffer, value).map_err(ConversionError::write)?;
+        serde_json::to_writer(&mut buffer, value).map_err(ConversionError::write)?;
         let text = simdutf8::basic::from_utf8(&buffer).map_err(ConversionError::write)?;
         let mut message = Message::new(Body::Text(Some(text.into())));
         if buffer.capacity() <= MAX_BUFFER_BYTES {

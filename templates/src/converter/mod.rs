@@ -21,7 +21,6 @@ mod content_type;
 mod error;
 mod json;
 mod json_body;
-mod json_writer;
 mod map;
 #[cfg(feature = "msgpack")]
 mod msgpack;
