@@ -9,6 +9,9 @@ mod getting_started {}
 #[doc = include_str!("../../docs/guide/tutorial.md")]
 mod tutorial {}
 
+#[doc = include_str!("../../docs/guide/features.md")]
+mod features {}
+
 #[doc = include_str!("../../docs/guide/listeners.md")]
 mod listeners {}
 
