@@ -5,6 +5,7 @@
 //!
 //! 1. An id counts only at the destination that it was written for ([`disown_if_copied`]).
 //! 2. It counts only together with the ordering key and the body ([`of`]).
+//! 3. Each forward of a received message is a new message, unless the sender says otherwise ([`keep`]).
 
 use std::hash::Hasher;
 
@@ -54,6 +55,22 @@ pub fn sender_key(message: &Message) -> Option<String> {
 pub fn keep(message: &mut Message) {
     if let Some(key) = sender_key(message) {
         message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
+        message.adopt_properties();
+    }
+}
+
+/// Takes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to `target`. A dead letter
+/// that returns to its source is still the message that has failed there.
+#[doc(hidden)]
+#[inline]
+pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
+    if !message.has_received_properties() || message.properties().get(MESSAGE_KEY).is_none() {
+        return;
+    }
+    let is_returning = message.original_destination().as_ref() == Some(target)
+        && message.headers().destination.as_ref() != Some(target);
+    if !is_returning {
+        message.properties_mut_unchecked().remove(MESSAGE_KEY);
     }
 }
 

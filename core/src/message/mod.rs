@@ -445,6 +445,17 @@ impl Message {
         self.properties_are_read_only = false;
     }
 
+    /// Returns `true` if the properties are those that a previous sender has set.
+    #[inline]
+    pub(crate) fn has_received_properties(&self) -> bool {
+        self.properties_are_read_only
+    }
+
+    /// Makes the properties of a received message writable, as if the application had set them.
+    pub(crate) fn adopt_properties(&mut self) {
+        self.properties_are_read_only = false;
+    }
+
     /// Prepares the message for a consumer: makes it read-only and sets its 1-based delivery count.
     #[must_use]
     pub fn received(mut self, delivery_count: u32) -> Self {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use corriere_core::panic::catch_panic_sync;
-use corriere_core::{Delivery, Destination, Message};
+use corriere_core::{Delivery, Destination, Message, identity};
 use tracing::Span;
 
 use super::inputs::Inputs;
@@ -83,6 +83,8 @@ impl SendChain {
 
         let inputs = Inputs::current();
         let mut outgoing = Outgoing { inputs: inputs.messages(), ..outgoing };
+        // Afterwards, an inherited key would look like one that the application has set.
+        identity::renew_if_forwarded(outgoing.message, destination);
         make_writable(outgoing.message);
         for layer in &*self.layers {
             let reason = match catch_panic_sync(|| layer.middleware.on_send(&mut outgoing)) {

@@ -266,6 +266,27 @@ async fn idempotent_listener_skips_and_counts_a_repeated_outbox_row_but_not_a_co
 }
 
 #[corriere::test]
+async fn idempotent_listener_handles_each_forward_but_only_one_return_of_a_dead_letter(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+    let app = app.start().await;
+    for (source, expected) in [("queue://other", 2), ("queue://in", 1)] {
+        let mut letter = json("order");
+        letter.set_property("corriereMessageKey", "row 1").unwrap();
+        letter.set_property("dlqOriginalDestination", source).unwrap();
+        app.send_message("letters", &letter).await;
+        let received = app.take_message("letters").await;
+        for _ in 0..2 {
+            app.send_message("in", &received).await;
+            app.idle().await;
+        }
+        for _ in 0..expected {
+            assert_eq!(app.take_one::<String>("out").await, "order");
+        }
+        app.is_empty("out");
+    }
+}
+
+#[corriere::test]
 async fn idempotent_listener_handles_the_letter_of_each_listener_that_a_message_failed_in(app: TestApp) {
     let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
     let app = app.start().await;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use corriere::core::Destination;
 use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
+use corriere_core::identity;
 use corriere_tests::databases::Database;
 use corriere_tests::random::{Random, env_u64};
 use serde_json::json;
@@ -68,7 +69,8 @@ struct Shuffler {
 impl Shuffler {
     async fn step(&mut self) {
         for (_, queue) in INPUTS {
-            while let Some(message) = self.template.from(queue).receive().await.unwrap() {
+            while let Some(mut message) = self.template.from(queue).receive().await.unwrap() {
+                identity::keep(&mut message);
                 self.held.push((queue, message));
             }
         }

@@ -10,6 +10,7 @@ use crate::client::producer_window::ProducerWindow;
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId};
+use crate::identity;
 use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
 use crate::provider::{Command, ProviderError};
 use crate::schedule::long;
@@ -241,6 +242,7 @@ pub fn set_send_headers(
     now: Timestamp,
 ) {
     message.clear_original();
+    identity::renew_if_forwarded(message, destination);
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
