@@ -460,6 +460,7 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
         messages: Vec::new(),
         selector: Some(source.into()),
         shared: false,
+        is_rescued: false,
         offline_since: None,
         last_sequence: 0,
         pages: Vec::new(),

@@ -115,6 +115,7 @@ fn restart(before: &Harness) -> Harness {
                     no_local,
                     selector,
                     shared,
+                    is_rescued: false,
                     offline_since: None,
                     totals: LifetimeStats::default(),
                     last_sequence: 0,

@@ -164,6 +164,7 @@ impl StoreModel {
                 messages,
                 selector: None,
                 shared: false,
+                is_rescued: false,
                 offline_since: None,
                 last_sequence: 0,
                 pages: Vec::new(),

@@ -354,6 +354,7 @@ impl StoreModel {
             messages: item.backlog.messages.iter().map(ModelMessage::recovered).collect(),
             selector: item.selector.clone(),
             shared: false,
+            is_rescued: false,
             offline_since: None,
             pages: Vec::new(),
         });

@@ -4,6 +4,8 @@
 //! - Resubscribing with a different topic, selector or `no_local` value replaces the subscription. The old
 //!   subscription stops receiving messages, but keeps its backlog until the replacement is persisted. If
 //!   persisting fails, the old subscription is restored.
+//! - A repair of the store may have lost the settings. The first subscriber after it therefore supplies them, and
+//!   keeps the backlog.
 //! - `no_local` excludes messages from any connection with the same client id, even while the subscription is
 //!   inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast, excludes only messages from the
 //!   subscriber's own connection.
@@ -35,6 +37,15 @@ pub(crate) struct Durable {
     /// When the periodic cleanup of offline subscriptions first noticed that this subscription had no
     /// consumer.
     pub(crate) offline_since: Option<Timestamp>,
+    pub(crate) rescue: Option<Rescue>,
+}
+
+/// The state of a subscription that the store has recovered as [rescued](corriere_store::RecoveredSubscription::is_rescued).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rescue {
+    AwaitsSubscriber,
+    /// A subscriber has supplied the settings. A full store may have rejected them.
+    Adopted,
 }
 
 #[derive(Debug, Default)]
@@ -129,8 +140,39 @@ impl DurableSubscriptions {
             consumers: BTreeSet::new(),
             is_stored: false,
             offline_since: None,
+            rescue: None,
         });
         Some(queue)
+    }
+
+    pub(crate) fn mark_rescued(&mut self, name: &SubscriptionName) {
+        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+            current.rescue = Some(Rescue::AwaitsSubscriber);
+        }
+    }
+
+    pub(crate) fn awaits_subscriber(&self, name: &SubscriptionName) -> bool {
+        self.get(name).is_some_and(|current| current.rescue == Some(Rescue::AwaitsSubscriber))
+    }
+
+    /// Returns whether the store may still count the subscription as rescued.
+    pub(crate) fn was_rescued(&self, name: &SubscriptionName) -> bool {
+        self.versions.get(name).into_iter().flatten().any(|version| version.rescue.is_some())
+    }
+
+    /// Gives a rescued subscription the settings of its subscriber.
+    pub(crate) fn adopt(
+        &mut self,
+        name: &SubscriptionName,
+        no_local: bool,
+        selector: Option<Selector>,
+        destinations: &mut Destinations,
+    ) {
+        let client_id = Arc::clone(&self.public_name(name).client_id);
+        if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
+            (current.no_local, current.rescue) = (no_local, Some(Rescue::Adopted));
+            destinations.set_durable_filter(current.queue, Filter::new(no_local, client_id, selector));
+        }
     }
 
     /// Marks a durable subscription as persisted. Returns the backing queues of any older subscriptions that

@@ -77,6 +77,9 @@ impl Machine {
                 machine.durables.create(name, &durable.topic, durable.no_local, selector, destinations)
             {
                 machine.durables.mark_stored(name, key);
+                if durable.is_rescued {
+                    machine.durables.mark_rescued(name);
+                }
                 machine
                     .durables
                     .set_offline_since(name, durable.offline_since.map(|time| now.to_steady(time)));

@@ -159,6 +159,9 @@ impl Machine {
         if !name.is_shared() {
             self.check_inactive(&name)?;
         }
+        if self.durables.awaits_subscriber(&name) {
+            self.adopt_rescued(consumer.0, &name, subscribe)?;
+        }
         let existing = self.durables.get(&name).filter(|durable| {
             durable.no_local == no_local
                 && self.destinations.durable_selector(durable.queue) == subscribe.selector.as_ref()
@@ -196,15 +199,14 @@ impl Machine {
                 if let Some(charge) = charge {
                     self.destinations.set_charge(Target::Queue(queue), charge);
                 }
-                let (subscription, topic) = (name.clone(), topic.clone());
-                self.writes.push(StoreOperation::CreateSubscription {
-                    subscription,
-                    topic,
-                    no_local,
-                    selector: subscribe.selector.as_ref().map(|selector| selector.as_str().into()),
-                    shared: name.is_shared(),
-                });
-                self.writes.on_complete(OnStored::Subscribe { consumer, queue, request });
+                let stored = OnStored::Subscribe { consumer, queue, request };
+                if self.durables.was_rescued(&name) {
+                    // The store would otherwise keep the messages.
+                    self.writes.begin_batch(Some(StoreOperation::RemoveSubscription(name.clone())), stored);
+                    self.writes.extend_last(creation_of(&name, subscribe));
+                } else {
+                    self.writes.begin_batch(Some(creation_of(&name, subscribe)), stored);
+                }
                 self.replay_retained(queue, subscribe, initial);
                 queue
             }
@@ -212,6 +214,27 @@ impl Machine {
         self.durables.activate(&name, consumer);
         self.store_offline_since(name, None);
         Ok(queue)
+    }
+
+    /// Lets the first subscriber of a rescued subscription supply its settings, unless it wants another topic. It does
+    /// not wait for the write, because it must be able to drain a full store.
+    fn adopt_rescued(
+        &mut self,
+        connection: ConnectionKey,
+        name: &SubscriptionName,
+        subscribe: &Subscribe,
+    ) -> Result<(), ProviderError> {
+        let Some(queue) = self.durables.get(name).expected().map(|it| it.queue) else { return Ok(()) };
+        if self.destinations.name(Target::Queue(queue)) != Some(&subscribe.destination) {
+            return Ok(());
+        }
+        if self.destinations.durable_selector(queue) != subscribe.selector.as_ref() {
+            self.check_subscription_cost(subscribe)?;
+            self.check_user_selectors(connection, subscribe)?;
+        }
+        self.durables.adopt(name, subscribe.no_local, subscribe.selector.clone(), &mut self.destinations);
+        self.writes.push(creation_of(name, subscribe));
+        Ok(())
     }
 
     /// Completes the creation of a durable subscription. If the store write failed, deletes the subscription
@@ -407,4 +430,14 @@ fn check_subscribable(
 pub(super) fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {
     let (name, client_id) = (name.name.to_string(), name.client_id.to_string());
     ProviderError::SubscriptionInUse { name, client_id, holder }
+}
+
+fn creation_of(name: &SubscriptionName, subscribe: &Subscribe) -> StoreOperation {
+    StoreOperation::CreateSubscription {
+        subscription: name.clone(),
+        topic: subscribe.destination.clone(),
+        no_local: subscribe.no_local,
+        selector: subscribe.selector.as_ref().map(|selector| selector.as_str().into()),
+        shared: name.is_shared(),
+    }
 }

@@ -157,16 +157,20 @@ impl MailboxStep<'_> {
         topic: &Destination,
         queue: QueueKey,
     ) {
+        let has_messages = self.destinations.backlog(queue).is_some_and(|it| it.len() > 0);
         if let Some(number) = number_of(topic) {
             let mut mailbox = Mailbox::new(topic.clone(), queue, true);
             mailbox.offline_since = Some(self.context.now());
-            if self.destinations.backlog(queue).is_some_and(|it| it.len() > 0) {
+            if has_messages {
                 mailbox.expiry_millis = u64::MAX;
             }
             self.mailboxes.reserve_number(number);
             self.mailboxes.insert(number, mailbox);
         } else if name.is_shared() && name.name.contains(GROUP_MARKER) {
-            self.timers.insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(queue)));
+            // A repair may have lost the filters of the members.
+            if !has_messages || !self.durables.awaits_subscriber(name) {
+                self.timers.insert(self.context.now(), Timer::Mailbox(MailboxTimer::GroupExpiry(queue)));
+            }
         } else {
             return;
         }
@@ -191,7 +195,14 @@ impl MailboxStep<'_> {
             return Ok(());
         };
         match part {
-            MailboxPart::Lifetime => mailbox.recover_lifetime(&value, self.context.moment())?,
+            MailboxPart::Lifetime => {
+                mailbox.recover_lifetime(&value, self.context.moment())?;
+                // A repair may have restored the time at which an earlier connection ended.
+                let name = self.destinations.queue(mailbox.queue).and_then(Queue::durable_name);
+                if name.is_some_and(|name| self.durables.awaits_subscriber(name)) {
+                    mailbox.offline_since = Some(self.context.now());
+                }
+            }
             MailboxPart::Filter(id) => {
                 let filter = Filter::recovered(id, &value)?;
                 let shared = filter.shared.clone();

@@ -408,7 +408,8 @@ pub enum StoreOperation {
         transaction: Option<StoreTransaction>,
     },
     /// Creates a durable subscription. Any existing subscription with the same name is removed along with its
-    /// messages.
+    /// messages, unless it [is rescued](RecoveredSubscription::is_rescued) and has the same topic. Then only its
+    /// settings change.
     CreateSubscription {
         /// The subscription to create.
         subscription: SubscriptionName,

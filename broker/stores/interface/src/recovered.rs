@@ -59,6 +59,9 @@ pub struct RecoveredSubscription {
     pub selector: Option<Arc<str>>,
     /// Whether several consumers may share the subscription.
     pub shared: bool,
+    /// Whether a repair may have lost or outdated the subscription's settings, and no subscriber has supplied them
+    /// since. The next [`CreateSubscription`](super::StoreOperation::CreateSubscription) for the same topic does that.
+    pub is_rescued: bool,
     /// When the last consumer closed, or `None` if a consumer was active.
     pub offline_since: Option<Timestamp>,
     /// Statistics since the subscription was created.

@@ -205,6 +205,7 @@ fn add_queue(recovered: &mut Recovered, queue: &Queue, Backlog { mut messages, m
             no_local: subscription.no_local,
             selector: subscription.selector.as_deref().map(Into::into),
             shared: subscription.shared,
+            is_rescued: false,
             offline_since,
             totals,
             last_sequence,

@@ -80,6 +80,7 @@ fn recovered() -> Recovered {
         messages,
         selector: None,
         shared: false,
+        is_rescued: false,
         offline_since: None,
         last_sequence: 2,
         pages: Vec::new(),

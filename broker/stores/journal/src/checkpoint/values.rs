@@ -175,6 +175,7 @@ pub(super) fn put_owner(out: &mut Vec<u8>, owner: &Owner, state: &QueueState) {
                 put_bytes(out, selector.as_bytes());
             }
             put_optional_u64(out, state.offline_since.map(|since| since.0));
+            out.push(state.is_rescued.into());
         }
     }
 }
@@ -198,14 +199,14 @@ pub(super) fn subscription(bytes: &[u8]) -> Result<(Owner, QueueState), DecodeEr
         let offline_since = fields.option(FieldReader::u64)?.map(Timestamp);
         Ok((
             Owner::Subscription { name, topic, no_local, selector, shared },
-            QueueState { offline_since, ..stats },
+            QueueState { offline_since, is_rescued: fields.bool()?, ..stats },
         ))
     })
 }
 
 fn read_stats(fields: &mut FieldReader<'_>) -> Result<QueueState, DecodeError> {
     let totals = LifetimeStats::new(fields.u64()?, fields.u64()?, fields.u64()?);
-    Ok(QueueState { totals, last_sequence: fields.u64()?, offline_since: None })
+    Ok(QueueState { totals, last_sequence: fields.u64()?, ..QueueState::default() })
 }
 
 pub(super) fn put_transaction(out: &mut Vec<u8>, id: &StoreTransaction, prepared: Option<u64>) {

@@ -32,6 +32,8 @@ pub(crate) struct QueueState {
     pub(crate) totals: LifetimeStats,
     pub(crate) last_sequence: u64,
     pub(crate) offline_since: Option<Timestamp>,
+    /// See [`RecoveredSubscription::is_rescued`].
+    pub(crate) is_rescued: bool,
 }
 
 /// The index state of a queue or durable subscription.
@@ -80,7 +82,7 @@ impl Queue {
         messages: Vec<RecoveredMessage>,
         pages: Vec<PageSummary>,
     ) {
-        let QueueState { totals, last_sequence, offline_since } = self.state;
+        let QueueState { totals, last_sequence, offline_since, is_rescued } = self.state;
         match self.owner.clone() {
             Owner::Queue(destination) => {
                 recovered.queues.push(RecoveredQueue { destination, totals, last_sequence, messages, pages });
@@ -93,6 +95,7 @@ impl Queue {
                     no_local,
                     selector,
                     shared,
+                    is_rescued,
                     offline_since,
                     totals,
                     last_sequence,
@@ -147,14 +150,11 @@ impl Index {
             && let Some(inferred) = &mut self.inferred
         {
             inferred.push(name.clone());
-            let (name, topic) = (name.clone(), topic.clone());
-            return Some(self.add_queue(Owner::Subscription {
-                name,
-                topic,
-                no_local: false,
-                selector: None,
-                shared: false,
-            }));
+            let (name, topic, shared) = (name.clone(), topic.clone(), name.is_shared());
+            let number =
+                self.add_queue(Owner::Subscription { name, topic, no_local: false, selector: None, shared });
+            self.queues.entry(number).and_modify(|queue| queue.state.is_rescued = true);
+            return Some(number);
         }
         known.filter(|number| {
             let owner = self.queues.get(number).map(|queue| &queue.owner);
@@ -179,6 +179,15 @@ impl Index {
     }
 
     pub(super) fn create_subscription(&mut self, owner: Owner) {
+        if let Owner::Subscription { name, topic, .. } = &owner
+            && let Some(queue) = self.subscription_numbers.get(name).and_then(|it| self.queues.get_mut(it))
+            && queue.state.is_rescued
+            && matches!(&queue.owner, Owner::Subscription { topic: subscribed, .. } if subscribed == topic)
+        {
+            self.size.others = self.size.others + owner.estimated_size() - queue.owner.estimated_size();
+            (queue.owner, queue.state.is_rescued, queue.changed) = (owner, false, true);
+            return;
+        }
         self.remove_owner(&owner.recipient());
         self.add_queue(owner);
     }

@@ -49,7 +49,7 @@ pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
 }
 
 pub(super) fn of_subscription(name: &SubscriptionName, topic: &Destination, selector: Option<&str>) -> u64 {
-    of_queue(topic) + 24 + (selector.map_or(0, str::len) + name.client_id.len() + name.name.len()) as u64
+    of_queue(topic) + 25 + (selector.map_or(0, str::len) + name.client_id.len() + name.name.len()) as u64
 }
 
 pub(super) fn of_queue(destination: &Destination) -> u64 {

@@ -47,7 +47,8 @@ pub struct RepairReport {
 /// copying continues with the next intact record.
 ///
 /// Messages whose rows in the checkpoint or whose index page are unreadable are searched in the journal. In that case,
-/// messages that were already consumed may reappear.
+/// messages that were already consumed may reappear. If the settings of a durable subscription may be lost, it is marked
+/// so that its next subscriber keeps the messages.
 ///
 /// # Errors
 /// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker cannot use the
@@ -67,6 +68,12 @@ pub fn repair(
         // What this finds wrong with the journal has been reported, or concerns no live message.
         let journal = Salvage::run(&view, Remains::default(), &mut RepairReport::default())?;
         add_doubtful(&mut snapshot, journal, &doubtful, &view, &mut report);
+    }
+    // So far, a loss may be a subscription's latest settings. What follows loses only messages.
+    if !report.lost.is_empty() {
+        for (_, owner, state) in &mut snapshot.queues {
+            state.is_rescued = matches!(owner, Owner::Subscription { .. });
+        }
     }
     drop_unowned_retained(&mut snapshot, &view, &mut report);
     target.write(&view, snapshot, &mut report)?;
@@ -208,8 +215,7 @@ impl Salvage {
         let note = |name: &SubscriptionName| {
             let description = format!(
                 "{name} was recreated from its messages because its creation record is missing; \
-                 `no_local` is off and it has no selector, so a subscriber with other settings would discard \
-                 its messages; export them first"
+                 it collects all messages of its topic until its subscriber returns with the selector"
             );
             Finding { file: file.clone(), offset: None, description }
         };
