@@ -51,6 +51,8 @@ pub(super) async fn apply(context: &Context, running: &Running, change: Change) 
             let (member, _, learners) = find(&view, &name)?;
             let added = Members::AddNodes([(id, member)].into());
             commit(running, Members::Batch(vec![Members::RemoveNodes(learners), added])).await?;
+            // The next repair deletes this one's files, so it needs a check of its own.
+            *running.verification.lock() = None;
             tracing::info!("member `{name}` has joined as a learner");
             Ok(())
         }
