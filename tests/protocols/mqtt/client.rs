@@ -131,7 +131,7 @@ impl Device {
         }
     }
 
-    /// Subscribes to `filters` with QoS 0 and the subscription identifier `number`.
+    /// Subscribes to `filters` with the lowest quality of service and the subscription identifier `number`.
     pub(crate) async fn subscribe_with_id(&mut self, filters: &[String], number: u32) {
         let options = SubscriptionOptions { qos: QoS::AtMostOnce, ..SubscriptionOptions::default() };
         let topic_filters = filters.iter().map(|filter| (filter.as_str().into(), options)).collect();

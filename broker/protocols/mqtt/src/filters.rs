@@ -12,6 +12,9 @@ use rmqtt_codec::v5::QoS;
 use crate::link::MAILBOX;
 use crate::message;
 
+/// Testing this many filters costs less than narrowing them down by another level.
+const MAX_SCANNED_FILTERS: usize = 8;
+
 /// The options of one subscription.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
@@ -164,14 +167,18 @@ impl Wildcards {
         visit: &mut impl FnMut(&(Destination, Options)),
     ) {
         let following = self.0.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        let mut candidates = following.take_while(|(key, _)| key.starts_with(prefix.as_str()));
-        let Some((first_key, first)) = candidates.next() else { return };
-        if candidates.next().is_none() {
-            return visit(first);
+        let candidates = following.take_while(|(key, _)| key.starts_with(prefix.as_str()));
+        if candidates.clone().nth(MAX_SCANNED_FILTERS).is_none() {
+            for (_, filter) in candidates {
+                visit(filter);
+            }
+            return;
         }
         let (length, level) = (prefix.len(), levels.next());
-        if level.is_none() && first_key == prefix {
-            visit(first);
+        if level.is_none()
+            && let Some(filter) = self.0.get(prefix.as_str())
+        {
+            visit(filter);
         }
         for branch in ["*", ">"].into_iter().chain(level) {
             // `>` also matches the end of a topic.
