@@ -19,6 +19,33 @@ async fn connection_limit_applies_across_listen_addresses() {
     assert_eq!(second.expect_error().await.1, "connection limit of 1 reached (broker.max_connections)");
 }
 
+#[tokio::test]
+async fn peers_that_never_log_in_make_way_for_users_at_either_limit() {
+    for (url, limit) in [("tcp://127.0.0.1:0", 4), ("tcp://127.0.0.1:0?maximumConnections=4", 100)] {
+        let builder = Application::builder()
+            .set("broker.name", "crowded")
+            .set("broker.listen", vec![url])
+            .set("broker.max_connections", limit);
+        let app = builder.listeners([]).start().await.unwrap();
+        let address = app.listen_urls()[0].trim_start_matches("tcp://").parse().unwrap();
+        let (mut users, mut strangers) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            for _ in 0..10 {
+                strangers.push(Peer::handshake(address).await);
+            }
+            let mut user = Peer::handshake(address).await;
+            user.open_connection().await;
+            users.push(user);
+        }
+        for user in &mut users {
+            user.open_and_send(&crate::openwire::peer::queue("orders"), &["still connected"]).await;
+        }
+        strangers[0].read_to_end().await;
+        drop((users, strangers));
+        app.stop().await;
+    }
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn leaked_connections_cannot_starve_the_store_of_file_descriptors() {

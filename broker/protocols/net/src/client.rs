@@ -82,6 +82,10 @@ impl Client {
         Self { verified: Some(Box::new(principal)), ..Self::new(network, peer, watch::channel(false).1) }
     }
 
+    pub(crate) fn with_stranger(self, stranger: Arc<Stranger>) -> Self {
+        Self { stranger, ..self }
+    }
+
     #[cfg(feature = "security")]
     pub(crate) fn with_certificate(self, certificate: Option<ClientCertificate>) -> Self {
         Self { certificate, ..self }

@@ -31,6 +31,7 @@ mod proxy;
 mod registry;
 #[cfg(feature = "security")]
 pub mod security;
+mod slots;
 mod source;
 mod strangers;
 mod stream;

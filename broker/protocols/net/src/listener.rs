@@ -22,6 +22,8 @@ use crate::listen_url::{Encryption, ListenUrl};
 use crate::network::{Network, listen_on};
 use crate::protocol::Protocol;
 use crate::proxy::{self, Proxies};
+use crate::slots::{Admission, Slot, Slots};
+use crate::strangers::Stranger;
 use crate::stream::Stream;
 
 const NOT_LOCAL: &str = "clients on other machines require users or `broker.allow_anonymous`";
@@ -66,7 +68,7 @@ impl Listener {
             protocol: Arc::new(create_protocol(&url, options.protocol)),
             network,
             encryption,
-            maximum_connections: options.maximum_connections,
+            own_limit: options.maximum_connections.map(|maximum| (maximum, Slots::new(maximum))),
             proxies: options.proxies,
             stopping: stopping.subscribe(),
         });
@@ -141,7 +143,8 @@ struct AcceptLoop<P> {
     protocol: Arc<P>,
     network: Network,
     encryption: Encryption,
-    maximum_connections: Option<usize>,
+    /// The URL's `maximumConnections`.
+    own_limit: Option<(usize, Arc<Slots>)>,
     proxies: Proxies,
     stopping: watch::Receiver<bool>,
 }
@@ -158,9 +161,9 @@ impl<P: Protocol> AcceptLoop<P> {
                 () = shutdown_requested(&mut stopping) => break,
                 Some(result) = connections.join_next() => log_if_panicked(result),
                 Some(result) = rejections.join_next() => log_if_panicked(result),
-                (socket, peer) = accept(&listener, &mut is_failing) => match self.reserve_connection(connections.len()) {
-                    Ok(permit) => {
-                        connections.spawn(Arc::clone(&self).serve(socket, peer, permit));
+                (socket, peer) = accept(&listener, &mut is_failing) => match self.admit(peer).await {
+                    Ok(admission) => {
+                        connections.spawn(Arc::clone(&self).serve(socket, peer, admission));
                     }
                     Err(reason) => {
                         if let Some(permit) = self.network.reserve_rejection() {
@@ -183,17 +186,36 @@ impl<P: Protocol> AcceptLoop<P> {
         }
     }
 
-    fn reserve_connection(&self, open: usize) -> Result<OwnedSemaphorePermit, String> {
-        let permit = match self.maximum_connections {
-            Some(maximum) if open >= maximum => {
-                Err(format!("connection limit of {maximum} reached (maximumConnections)"))
-            }
-            _ => self.network.reserve_connection(),
-        };
-        permit.inspect_err(|_| self.network.count_refusal())
+    /// Applies the connection limits. The error is the reason for the client.
+    async fn admit(&self, peer: SocketAddr) -> Result<Admission, String> {
+        let slots = self.reserve_slots().await.inspect_err(|_| self.network.count_refusal())?;
+        Ok(Admission::new(slots, peer.ip(), Stranger::new(self.network.strangers())))
     }
 
-    async fn serve(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr, _permit: OwnedSemaphorePermit) {
+    async fn reserve_slots(&self) -> Result<Vec<Slot>, String> {
+        let Some((maximum, slots)) = &self.own_limit else {
+            return Ok(vec![self.network.reserve_connection().await?]);
+        };
+        let Some(own) = slots.reserve().await else {
+            return Err(format!("connection limit of {maximum} reached (maximumConnections)"));
+        };
+        Ok(vec![own, self.network.reserve_connection().await?])
+    }
+
+    async fn serve(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, mut admission: Admission) {
+        let stranger = admission.stranger();
+        tokio::select! {
+            () = self.serve_socket(socket, peer, stranger) => {}
+            () = admission.displaced() => self.report_displacement(peer),
+        }
+    }
+
+    fn report_displacement(&self, peer: SocketAddr) {
+        self.network.count_refusal();
+        tracing::warn!(%peer, "closing connection: too many unfinished logins");
+    }
+
+    async fn serve_socket(&self, mut socket: TcpStream, peer: SocketAddr, stranger: Arc<Stranger>) {
         let Some(address) = self.client_address(&mut socket, peer).await else { return };
         let Some(stream) = self.encrypt(socket, address).await else { return };
         // Binding to loopback does not keep out the clients of a local proxy.
@@ -201,7 +223,7 @@ impl<P: Protocol> AcceptLoop<P> {
             tracing::warn!(peer = %address, "connection rejected: {NOT_LOCAL}");
             return Arc::clone(&self.protocol).reject(stream, NOT_LOCAL.to_owned()).await;
         }
-        let client = self.new_client(address);
+        let client = self.new_client(address, stranger);
         #[cfg(feature = "security")]
         let client = client.with_certificate(self.network.client_certificate(&stream));
         self.serve_client(stream, Arc::new(client)).await;
@@ -225,23 +247,15 @@ impl<P: Protocol> AcceptLoop<P> {
         None
     }
 
-    fn new_client(&self, address: SocketAddr) -> Client {
+    fn new_client(&self, address: SocketAddr, stranger: Arc<Stranger>) -> Client {
         let is_tls = !matches!(self.encryption, Encryption::None);
         let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
-        Client::new(self.network.clone(), peer, self.stopping.clone())
+        Client::new(self.network.clone(), peer, self.stopping.clone()).with_stranger(stranger)
     }
 
     async fn serve_client(&self, mut stream: Stream, client: Arc<Client>) {
         stream.count_input_for(client.stranger());
-        let serving = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
-        let mut connection = pin!(async {
-            tokio::select! {
-                () = serving => {}
-                () = client.stranger().displaced() => {
-                    tracing::warn!(peer = %client.address(), "closing connection: too many unfinished large logins");
-                }
-            }
-        });
+        let mut connection = pin!(Arc::clone(&self.protocol).serve(stream, Arc::clone(&client)));
         if let Some(limit) = self.network.authentication_timeout() {
             if timeout(limit, &mut connection).await.is_ok() {
                 return;
@@ -321,9 +335,7 @@ async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, So
 }
 
 fn log_if_panicked(result: Result<(), JoinError>) {
-    if let Err(error) = result
-        && error.is_panic()
-    {
+    if let Err(error) = result {
         tracing::error!(%error, "connection task panicked");
     }
 }

@@ -21,6 +21,7 @@ use crate::security::{
     ANONYMOUS, AuthenticationError, ClientCertificate, Login, Permission, Principal, Rule, Security,
     UsersError,
 };
+use crate::slots::{Slot, Slots};
 use crate::strangers::Strangers;
 #[cfg(feature = "tls")]
 use crate::tls::ServerTls;
@@ -87,7 +88,7 @@ pub struct Network(Arc<State>);
 struct State {
     options: NetworkOptions,
     max_connections: usize,
-    connections: Arc<Semaphore>,
+    connections: Arc<Slots>,
     rejections: Arc<Semaphore>,
     outgoing: Arc<Semaphore>,
     strangers: Arc<Strangers>,
@@ -105,7 +106,7 @@ struct State {
 #[derive(Debug)]
 pub struct OutgoingPermit {
     outgoing: OwnedSemaphorePermit,
-    _connection: OwnedSemaphorePermit,
+    _connection: Slot,
 }
 
 impl OutgoingPermit {
@@ -135,7 +136,7 @@ impl Network {
         let max_connections = options.max_connections.min(descriptors::available_for_connections());
         Self(Arc::new(State {
             max_connections,
-            connections: semaphore(max_connections),
+            connections: Slots::new(max_connections),
             rejections: semaphore(MAX_CONCURRENT_REJECTIONS),
             outgoing: semaphore(max_connections.div_ceil(4)),
             strangers: Arc::default(),
@@ -284,21 +285,15 @@ impl Network {
         !self.has_users() && !self.0.options.allow_anonymous
     }
 
-    /// Acquires a permit for one connection. If the connection limit has been reached, returns an error
+    /// Acquires a slot for one connection. If the connection limit has been reached, returns an error
     /// message that identifies the setting to raise.
-    pub(crate) fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, String> {
-        Arc::clone(&self.0.connections).try_acquire_owned().map_err(|_| {
+    pub(crate) async fn reserve_connection(&self) -> Result<Slot, String> {
+        self.0.connections.reserve().await.ok_or_else(|| {
             let maximum = self.0.max_connections;
             let is_configured = maximum == self.0.options.max_connections;
             let setting = if is_configured { "broker.max_connections" } else { "open file limit, ulimit -n" };
             format!("connection limit of {maximum} reached ({setting})")
         })
-    }
-
-    /// Returns how many more connections the limit allows.
-    #[cfg(feature = "udp")]
-    pub(crate) fn free_connections(&self) -> usize {
-        self.0.connections.available_permits()
     }
 
     /// Returns the number of connections that were refused because of a connection limit or a failed TLS handshake.
@@ -331,7 +326,7 @@ impl Network {
     pub async fn reserve_outgoing(&self) -> Result<OutgoingPermit, String> {
         let outgoing =
             Arc::clone(&self.0.outgoing).acquire_owned().await.map_err(|error| error.to_string())?;
-        Ok(OutgoingPermit { outgoing, _connection: self.reserve_connection()? })
+        Ok(OutgoingPermit { outgoing, _connection: self.reserve_connection().await? })
     }
 
     pub(crate) fn strangers(&self) -> &Arc<Strangers> {
@@ -508,7 +503,10 @@ mod tests {
         let first = network.reserve_outgoing().await.unwrap();
         let mut second = pin!(network.reserve_outgoing());
         assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        let clients: Vec<_> = (0..4).filter_map(|_| network.reserve_connection().ok()).collect();
+        let mut clients = Vec::new();
+        for _ in 0..4 {
+            clients.extend(network.reserve_connection().await);
+        }
         assert_eq!(clients.len(), 3);
         drop(first);
         second.await.unwrap();

@@ -28,6 +28,7 @@ pub(crate) struct Stranger {
     all: Arc<Strangers>,
     read_bytes: AtomicUsize,
     has_logged_in: AtomicBool,
+    login: Notify,
     displacement: Notify,
 }
 
@@ -37,16 +38,26 @@ impl Stranger {
             all: Arc::clone(all),
             read_bytes: AtomicUsize::new(0),
             has_logged_in: AtomicBool::new(false),
+            login: Notify::new(),
             displacement: Notify::new(),
         })
     }
 
     pub(crate) fn log_in(&self) {
         self.has_logged_in.store(true, Ordering::Relaxed);
+        self.login.notify_one();
+    }
+
+    pub(crate) async fn logged_in(&self) {
+        self.login.notified().await;
     }
 
     fn has_logged_in(&self) -> bool {
         self.has_logged_in.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn displace(&self) {
+        self.displacement.notify_one();
     }
 
     /// Completes when the connection must be closed to make way for a newer one.
@@ -54,7 +65,7 @@ impl Stranger {
         self.displacement.notified().await;
     }
 
-    fn count_input(self: &Arc<Self>, bytes: usize) {
+    pub(crate) fn count_input(self: &Arc<Self>, bytes: usize) {
         if self.has_logged_in() {
             return;
         }
@@ -69,7 +80,7 @@ impl Stranger {
         if large.len() > MAX_LARGE_LOGINS
             && let Some(oldest) = large.pop_front().and_then(|it| it.upgrade())
         {
-            oldest.displacement.notify_one();
+            oldest.displace();
         }
     }
 }
