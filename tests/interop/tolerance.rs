@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use corriere::broker::BrokerAccess;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::random::env_u64;
 

@@ -54,6 +54,20 @@ async fn each_client_receives_strings_and_chars_in_its_own_encoding() {
 }
 
 #[tokio::test]
+async fn latin1_property_is_read_as_text_and_a_latin1_body_keeps_its_bytes() {
+    let (server, news) = (Server::start().await, topic("news"));
+    let mut cpp = cpp_client(&server).await;
+    cpp.consumer((1, 1), &news, 10).await;
+    let mut message = cpp.text(&news, "", false);
+    message.content = Some(bytes::Bytes::from_static(b"\0\0\0\x01\xe9"));
+    message.marshalled_properties = Some(bytes::Bytes::from_static(b"\0\0\0\x01\0\x01k\x09\0\x01\xe9"));
+    cpp.send_oneway(message).await;
+    let received = cpp.dispatch().await.message.unwrap();
+    assert_eq!((received.kind, &received.content.unwrap()[..]), (MessageKind::Bytes, &b"\xe9"[..]));
+    assert!(received.marshalled_properties.unwrap().ends_with("é".as_bytes()));
+}
+
+#[tokio::test]
 async fn closing_client_deletes_a_temporary_queue_before_it_removes_the_consumers() {
     let server = Server::start().await;
     let mut peer = cpp_client(&server).await;

@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::Clock;
-use corriere_core::provider::{Confirmation, Receipt};
-use corriere_net::driver::{self, Cost, Demand, Driver, Event, Output, Pending, Writer};
+use corriere_core::provider::{Cause, Confirmation, ProviderError, Receipt};
+use corriere_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, Writer};
 use corriere_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -114,7 +114,7 @@ impl Connection<'_> {
                 Some(item) = inbound.recv() => self.session.receive(item)?,
                 event = self.driver.next(&mut input.reader, demand, output, has_unacked) => match event {
                     Ok(Event::Completed(request, outcome)) => {
-                        self.receipts.confirm(request, outcome, self.encoder)?;
+                        self.confirm(request, outcome)?;
                         self.confirm_completed()?;
                     }
                     Ok(Event::Input) => is_paused = false,
@@ -129,7 +129,7 @@ impl Connection<'_> {
 
     async fn submit(&mut self, frame: &Frame<'_>, frame_bytes: usize) -> Result {
         let (receipt, kind) = (frame.get("receipt"), self.kind_of(frame));
-        let (outcome, cost) = if kind == Kind::Send {
+        let (outcome, cost) = if matches!(kind, Kind::Send) {
             let (outcome, cost) = self.session.send(frame).await?;
             (outcome, Cost { bytes: cost.bytes + receipt.map_or(0, str::len), ..cost })
         } else {
@@ -164,16 +164,25 @@ impl Connection<'_> {
         match frame.command {
             "SEND" => Kind::Send,
             "ACK" | "NACK" => Kind::Settlement,
-            "COMMIT" if self.session.has_settlements(frame) => Kind::Settlement,
+            "COMMIT" => Kind::Commit(self.session.acknowledged_in_transaction(frame)),
             _ => Kind::Other,
         }
     }
 
     fn confirm_completed(&mut self) -> Result {
         while let Some((request, outcome)) = self.driver.try_next_completed() {
-            self.receipts.confirm(request, outcome, self.encoder)?;
+            self.confirm(request, outcome)?;
         }
         Ok(())
+    }
+
+    fn confirm(&mut self, request: Request, outcome: Outcome) -> Result {
+        if let (Kind::Commit(deliveries), Err(ProviderError::RolledBack { reason, is_full, .. })) =
+            (&request.kind, &outcome)
+        {
+            self.session.redeliver(deliveries, &Cause::failed_commit(reason.as_str(), *is_full));
+        }
+        self.receipts.confirm(request, outcome, self.encoder)
     }
 
     /// Requeues the unacknowledged messages, waits for the broker to confirm the client's outstanding frames,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, DiscardReason};
+use corriere_core::{Destination, DiscardReason, SubscriptionId};
 use corriere_net::driver::Outcome;
 
 use crate::codec::Encoder;
@@ -20,12 +20,25 @@ pub(crate) struct Request {
     pub(crate) refusal: Option<Box<Error>>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Kind {
     Send,
     /// Settles messages. If the broker fails to do that, only the end of the connection has them delivered again.
     Settlement,
+    /// Has the subscription and the number of each delivery that the transaction acknowledges.
+    Commit(Vec<(SubscriptionId, u64)>),
     Other,
+}
+
+impl Kind {
+    /// Returns whether the broker's `error` leaves it open what has happened to the client's messages.
+    fn is_in_doubt_after(&self, error: &ProviderError) -> bool {
+        match self {
+            Self::Settlement => true,
+            Self::Commit(_) => !matches!(error, ProviderError::RolledBack { .. }),
+            Self::Send | Self::Other => false,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -47,10 +60,12 @@ impl Receipts {
     /// send the messages of a whole application over one connection.
     pub(crate) fn confirm(&mut self, request: Request, outcome: Outcome, encoder: &mut Encoder) -> Result {
         let Request { receipt, kind, refusal } = request;
+        let is_send = matches!(kind, Kind::Send);
         let (error, is_fatal) = match (refusal, outcome) {
             (Some(error), _) => (*error, false),
-            (None, Err(error)) if kind != Kind::Send || !discard_late_reply(&error) => {
-                (Error::from(error), kind == Kind::Settlement)
+            (None, Err(error)) if !is_send || !discard_late_reply(&error) => {
+                let is_fatal = kind.is_in_doubt_after(&error);
+                (Error::from(error), is_fatal)
             }
             (None, _) => {
                 if let Some(id) = &receipt
@@ -61,7 +76,7 @@ impl Receipts {
                 return Ok(());
             }
         };
-        if kind == Kind::Send && receipt.is_none() {
+        if is_send && receipt.is_none() {
             DiscardReason::SendFailed.count(1);
         }
         let error = Error { receipt, ..error };

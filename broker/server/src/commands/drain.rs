@@ -312,7 +312,10 @@ impl Drain {
         // Half of a surrogate pair is read as U+FFFD, so an earlier pass has opened another queue with a name like this.
         let namesakes = survey.queues.iter().filter(|other| *other == name);
         let is_ambiguous = name.contains(char::REPLACEMENT_CHARACTER) && namesakes.count() > 1;
-        ensure!(!is_ambiguous, "the name is not valid Unicode");
+        ensure!(
+            !is_ambiguous,
+            "the name is not valid Unicode: move the messages to another queue, and delete this one"
+        );
         let section = Record::Queue { name: str::to_owned(name), paused: false };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
@@ -351,6 +354,17 @@ impl Drain {
         // A connector with link stealing would disconnect the client instead of rejecting the login.
         ensure!(!survey.client_ids.contains(&subscription.client_id), "the subscriber is connected");
         let selector = subscription.selector.as_deref().filter(|selector| !selector.trim().is_empty());
+        // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed subscription, and empty it.
+        let settings = [
+            &*subscription.client_id,
+            &*subscription.name,
+            &*subscription.topic,
+            selector.unwrap_or_default(),
+        ];
+        ensure!(
+            !settings.iter().any(|text| text.contains(char::REPLACEMENT_CHARACTER)),
+            "a name or the selector is not valid Unicode: let the subscriber receive its messages and unsubscribe"
+        );
         let section = Record::Subscription(SubscriptionDefinition {
             client_id: str::to_owned(&subscription.client_id),
             name: str::to_owned(&subscription.name),

@@ -177,6 +177,7 @@ final class StompCases {
         sequence("BEGIN,ACK 2 t,ACK 0 t,COMMIT", "1.1", "client", null);
         sequence("NACK 2", "1.2", "client", "`NACK` with `ack:client`");
         sequence("BEGIN,SEND t,MISADDRESSED t,COMMIT", "1.2", "client", "`COMMIT` after a refused frame");
+        sequence("BEGIN,ACK 1 t,MISADDRESSED t,COMMIT", "1.2", "client", "`COMMIT` after a refused frame");
         for (int count = 0; count < 20; count++) {
             List<String> steps = new ArrayList<>();
             for (int length = 2 + random.nextInt(7); length > 0; length--) {

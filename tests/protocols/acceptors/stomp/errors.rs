@@ -1,5 +1,7 @@
 //! Tests that an invalid STOMP request produces an `ERROR` frame, and when that ends the connection.
 
+use std::time::Duration;
+
 use corriere_broker::BrokerConfig;
 use corriere_core::DiscardReason;
 use corriere_net::Network;
@@ -57,31 +59,28 @@ async fn each_of_many_refused_frames_gets_its_error() {
 #[tokio::test]
 async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_message_returns() {
     let server = Server::start("stomp", "").await;
-    // The acceptor refuses the first send, and the broker the second.
-    for refused in ["out\npriority:high", "out.*"] {
-        let mut peer = Peer::stomp(server.url()).await;
-        peer.send("in", &["order"]).await;
-        peer.subscribe("in\nack:client").await;
-        let order = peer.message("order").await;
-        for is_settling in [false, true] {
-            peer.request("BEGIN\ntransaction:t").await;
-            peer.send("out\ntransaction:t", &["invoice"]).await;
-            if is_settling {
-                peer.settle("ACK\ntransaction:t", &order).await;
-            }
-            peer.exchange(&format!("SEND\ntransaction:t\ndestination:{refused}"), "")
-                .await
-                .expect("ERROR", "");
-            peer.exchange("COMMIT\ntransaction:t", "").await.expect("ERROR", "rolled back");
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("in", &["order"]).await;
+    peer.subscribe("in\nack:client").await;
+    let mut order = peer.message("order").await;
+    // The acceptor refuses the first kind of send, and the broker the second.
+    for (refused, acknowledges_first) in [("out\npriority:high", true), ("out.*", true), ("out.*", false)] {
+        peer.request("BEGIN\ntransaction:t").await;
+        peer.send("out\ntransaction:t", &["invoice"]).await;
+        if acknowledges_first {
+            peer.settle("ACK\ntransaction:t", &order).await;
         }
-        assert_eq!(peer.rest().await, "\n");
-        assert_eq!(server.stats("out").enqueued, 0);
-
-        let mut peer = Peer::stomp(server.url()).await;
-        peer.subscribe("in").await;
-        assert_eq!(peer.message("order").await.header("redelivered"), "true");
-        peer.request("DISCONNECT").await;
+        peer.exchange(&format!("SEND\ntransaction:t\ndestination:{refused}"), "").await.expect("ERROR", "");
+        if !acknowledges_first {
+            peer.settle("ACK\ntransaction:t", &order).await;
+        }
+        peer.exchange("COMMIT\ntransaction:t", "").await.expect("ERROR", "rolled back");
+        server.clock.advance(Duration::from_secs(1));
+        order = peer.message("order").await;
+        assert_eq!(order.header("redelivered"), "true");
     }
+    peer.settle("ACK", &order).await;
+    assert_eq!((server.stats("in").pending, server.stats("out").enqueued), (0, 0));
 }
 
 #[tokio::test]

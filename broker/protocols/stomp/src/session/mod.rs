@@ -8,7 +8,9 @@ mod subscriptions;
 
 use std::collections::HashMap;
 
-use corriere_core::provider::{AckKind, Cause, Command, ProviderError, Receipt, SendMessage};
+use corriere_core::provider::{
+    AcceptorCommand, AckKind, Cause, Command, ProviderError, Receipt, SendMessage,
+};
 use corriere_core::{SubscriptionId, TransactionId};
 use corriere_net::driver::{Cost, Writer};
 use corriere_net::mapping::excerpt;
@@ -130,10 +132,24 @@ impl Session {
         }
     }
 
-    /// Returns whether the transaction of `frame` has an `ACK` or a `NACK`.
-    pub(crate) fn has_settlements(&self, frame: &Frame<'_>) -> bool {
-        let transaction = frame.get("transaction").and_then(|name| self.transactions.get(name));
-        transaction.is_some_and(|it| !it.settlements.is_empty())
+    /// Returns the deliveries that have had an `ACK` in the transaction of `frame`.
+    pub(crate) fn acknowledged_in_transaction(&self, frame: &Frame<'_>) -> Vec<(SubscriptionId, u64)> {
+        let Some(transaction) = frame.get("transaction").and_then(|name| self.transactions.get(name)) else {
+            return Vec::new();
+        };
+        let acks = transaction.settlements.iter().filter(|it| it.nack.is_none());
+        acks.flat_map(|ack| ack.deliveries.iter().map(|(number, _)| (ack.subscription, *number))).collect()
+    }
+
+    /// Redelivers the messages of a failed commit. The client regards them as settled, so they would stall.
+    pub(crate) fn redeliver(&mut self, deliveries: &[(SubscriptionId, u64)], cause: &Cause) {
+        for &(subscription, number) in deliveries {
+            // The broker has already requeued the messages of a closed subscription.
+            if self.subscriptions.get_mut(subscription).is_some() {
+                let requeue = AcceptorCommand::Requeue { subscription, number, failure: Some(cause.clone()) };
+                self.upstream.submit_oneway(Command::Acceptor(requeue));
+            }
+        }
     }
 
     fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
@@ -186,12 +202,7 @@ impl Session {
     /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the client
     /// keeps them and can acknowledge them again.
     fn end(&mut self, name: &str, is_commit: bool) -> Result<Receipt> {
-        if is_commit && let Some(reason) = self.transactions.get_mut(name).and_then(|it| it.failure.take()) {
-            drop(self.end(name, false));
-            let error = ProviderError::RolledBack { transaction: excerpt(name), reason, is_full: false };
-            return Ok(Receipt::ready(Err(error)));
-        }
-        let Transaction { id, settlements, .. } =
+        let Transaction { id, settlements, failure } =
             self.transactions.remove(name).ok_or_else(|| unknown_transaction(name))?;
         let mut nacks = Vec::new();
         for Settlement { subscription, deliveries, nack } in settlements {
@@ -208,6 +219,11 @@ impl Session {
             }
         }
         nacks.into_iter().for_each(|command| self.upstream.submit_oneway(command));
+        if is_commit && let Some(reason) = failure {
+            self.upstream.submit_oneway(Command::Rollback { transaction: id, cause: None });
+            let error = ProviderError::RolledBack { transaction: excerpt(name), reason, is_full: false };
+            return Ok(Receipt::ready(Err(error)));
+        }
         Ok(self.upstream.submit(if is_commit {
             Command::Commit { transaction: id, one_phase: true }
         } else {

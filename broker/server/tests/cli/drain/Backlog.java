@@ -22,6 +22,7 @@ import org.apache.activemq.util.ByteSequence;
 public final class Backlog {
     static final int BULK_MESSAGES = 3500;
     static final long HOUR = 3_600_000;
+    static final String ODD_QUEUE = "a b..#%2C";
     static final String SELECTOR = "region = 'eu'";
 
     static Path directory;
@@ -177,7 +178,7 @@ public final class Backlog {
                 sent.computeIfAbsent("europe", name -> new ArrayList<>()).add(message);
             }
         }
-        for (String queue : List.of("busy", "secret")) {
+        for (String queue : List.of("busy", "secret", ODD_QUEUE)) {
             TextMessage message = session.createTextMessage(queue);
             producer.send(session.createQueue(queue), message);
             sent.put(queue, List.of(message));
@@ -296,6 +297,7 @@ public final class Backlog {
         plain.createProducer(plain.createQueue("odd.*")).send(plain.createTextMessage("odd"));
         Connection device = connect(factory, "device");
         openMqttSession(device.createSession(false, Session.AUTO_ACKNOWLEDGE)).close();
+        openWithCutSelector(device.createSession(false, Session.AUTO_ACKNOWLEDGE)).close();
         device.close();
         plain.createProducer(plain.createTopic("sensors")).send(plain.createTextMessage("reading"));
         obstacles.addAll(List.of(consumer, xa));
@@ -303,6 +305,10 @@ public final class Backlog {
 
     static MessageConsumer openMqttSession(Session session) throws JMSException {
         return session.createDurableSubscriber(session.createTopic("sensors"), "AT_LEAST_ONCE:sensors");
+    }
+
+    static MessageConsumer openWithCutSelector(Session session) throws JMSException {
+        return session.createDurableSubscriber(session.createTopic("sensors"), "cut", "'a' <> '\ud83d'", false);
     }
 
     static void release() throws Exception {
@@ -321,7 +327,11 @@ public final class Backlog {
         Session session = device.createSession(true, Session.SESSION_TRANSACTED);
         Objects.requireNonNull(open(session, "odd.*").receive(60_000));
         Objects.requireNonNull(openMqttSession(session).receive(60_000));
+        MessageConsumer cut = openWithCutSelector(session);
+        Objects.requireNonNull(cut.receive(60_000));
         session.commit();
+        cut.close();
+        session.unsubscribe("cut");
         device.close();
     }
 
@@ -361,7 +371,7 @@ public final class Backlog {
         corriere.setCheckForDuplicates(false);
         Connection connection = connect(corriere, "billing");
         Session session = connection.createSession(false, Session.DUPS_OK_ACKNOWLEDGE);
-        for (String name : List.of("bulk", "kinds", "busy", "secret", "europe", "everything", "idle")) {
+        for (String name : List.of("bulk", "kinds", "busy", "secret", ODD_QUEUE, "europe", "everything", "idle")) {
             MessageConsumer consumer = open(session, name);
             for (String expected : Files.readAllLines(directory.resolve(name + ".expected"))) {
                 javax.jms.Message message = consumer.receive(60_000);

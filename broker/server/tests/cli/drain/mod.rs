@@ -92,6 +92,7 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
         ("queue://odd.*", "the name is a wildcard"),
         ("subscription AT_LEAST_ONCE:sensors of device", "an MQTT client"),
         ("subscription europe of billing", "the subscriber is connected"),
+        ("subscription cut of device", "not valid Unicode"),
         ("XA transactions", "1 prepared"),
         ("scheduled messages", "1 job(s)"),
     ] {

@@ -146,6 +146,13 @@ impl<'a> Reader<'a> {
         decode_text(bytes).ok_or_else(|| self.error_at(length, DecodeErrorKind::Text))
     }
 
+    /// Like [`Self::text`], but reads text that is not UTF-8 as Latin-1, which has a character for every byte.
+    pub(crate) fn text_or_latin1(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
+        let bytes = self.take(length)?;
+        Ok(decode_text(bytes)
+            .unwrap_or_else(|| bytes.iter().copied().map(char::from).collect::<String>().into()))
+    }
+
     /// Reads a string with a 16-bit length prefix.
     pub(crate) fn short_text(&mut self) -> Result<Arc<str>, DecodeError> {
         let length = self.u16()?;

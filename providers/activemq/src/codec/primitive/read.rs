@@ -106,7 +106,8 @@ impl<'a> Decoder<'a> {
     fn text(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
         self.check_limit(length, "string bytes", self.limits.bytes)?;
         self.charge(length)?;
-        self.reader.text(length)
+        // ActiveMQ passes properties and bodies on unread, and its C++ client writes a string in any encoding.
+        self.reader.text_or_latin1(length)
     }
 
     fn nested<T>(
