@@ -48,5 +48,6 @@ mod selection;
 mod spi;
 mod temporary;
 mod transactions;
+mod tutorial;
 mod type_mismatch;
 mod xa;

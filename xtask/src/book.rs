@@ -4,24 +4,42 @@
 //! The book is therefore built from a copy with the layout of the repository, so that the same relative links
 //! work in a repository browser and in the book.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use crate::programs::find_or_install;
+use crate::programs::{NODE_DIRECTORY, find_or_install, install_node_packages};
 use crate::workspace::Workspace;
 
 /// The files and directories that the book can link to.
 const SOURCES: &[&str] = &["SECURITY.md", "benches/README.md", "benches/targets.md", "docs", "examples"];
 /// The pages whose links are checked as a repository browser shows them.
-const MARKDOWN_GLOBS: &[&str] =
-    &["*.md", "core/web/*.md", "benches/*.md", "docs/**/*.md", "examples/**/*.md"];
+const MARKDOWN_GLOBS: &[&str] = &[
+    "*.md",
+    "benches/*.md",
+    "tests/*.md",
+    "xtask/*.md",
+    "broker/**/*.md",
+    "container/**/*.md",
+    "core/**/*.md",
+    "docs/**/*.md",
+    "examples/**/*.md",
+];
 /// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not work at the root.
 const FRONT_PAGE: &str =
     r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;
+/// The version of the npm package `@mermaid-js/tiny`, which is Mermaid in one file, without its rarer kinds of diagrams.
+const MERMAID_VERSION: &str = "11.17.1";
 
-pub(crate) fn run(workspace: &Workspace) -> Result<()> {
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Options {
+    /// Also open the book in Chromium, and fail if a diagram is not drawn. `soak` does this too.
+    #[arg(long)]
+    pub(crate) check_diagrams: bool,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let shell = &workspace.shell;
     let mdbook = find_or_install(workspace, "mdbook", "mdbook=0.5")?;
     let lychee = find_or_install(workspace, "lychee", "lychee=0.23")?;
@@ -31,6 +49,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 
     let book = workspace.metadata.target_directory.as_std_path().join("book");
     copy_sources(shell, &book)?;
+    shell.copy_file(install_mermaid(workspace)?, book.join("src/mermaid.js"))?;
     cmd!(shell, "{mdbook} build {book}").run().context("cannot build the guide")?;
     let html = book.join("html");
     shell.write_file(html.join("index.html"), FRONT_PAGE)?;
@@ -41,7 +60,32 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         .args(["--index-files", "index.html", "--exclude-path", r"404\.html$"])
         .arg(&html)
         .run()
-        .context("a link does not work in the book; link to a file, and list Markdown files in SUMMARY.md")
+        .context("a link does not work in the book; link to a file, and list Markdown files in SUMMARY.md")?;
+
+    if options.check_diagrams {
+        install_node_packages(shell)?;
+        cmd!(shell, "node {NODE_DIRECTORY}/book-diagrams.js {html}")
+            .run()
+            .context("a diagram is not drawn")?;
+    }
+    Ok(())
+}
+
+/// Unpacks Mermaid into the target directory, unless it is there, and returns the path of its script.
+fn install_mermaid(workspace: &Workspace) -> Result<PathBuf> {
+    let shell = &workspace.shell;
+    let directory = workspace.metadata.target_directory.as_std_path().join("mermaid").join(MERMAID_VERSION);
+    let script = directory.join("package/dist/mermaid.tiny.js");
+    if script.exists() {
+        return Ok(script);
+    }
+    shell.create_dir(&directory)?;
+    let _directory = shell.push_dir(&directory);
+    let archive = cmd!(shell, "npm pack --silent @mermaid-js/tiny@{MERMAID_VERSION}")
+        .read()
+        .context("cannot download Mermaid, which needs `npm`")?;
+    cmd!(shell, "tar --extract --file {archive}").run()?;
+    Ok(script)
 }
 
 /// Creates the input of `mdbook` in the directory `book`.
@@ -52,6 +96,7 @@ fn copy_sources(shell: &Shell, book: &Path) -> Result<()> {
         copy_recursively(shell, &shell.current_dir().join(source), &root.join(source))?;
     }
     shell.copy_file("docs/guide/book.toml", book.join("book.toml"))?;
+    shell.copy_file("docs/guide/diagrams.js", book.join("diagrams.js"))?;
     let summary = shell.read_file("docs/guide/SUMMARY.md")?;
     shell.write_file(root.join("SUMMARY.md"), with_links_from_root(&summary))?;
     Ok(())

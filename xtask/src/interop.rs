@@ -9,7 +9,7 @@ use std::{panic, thread};
 use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
-use crate::programs::{install_from_conda_forge, succeeds};
+use crate::programs::{install_from_conda_forge, install_node_packages, succeeds};
 use crate::slow::SLOW_TESTS;
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
@@ -87,9 +87,6 @@ const SLOW_PACKAGES: &[(&str, &str)] = &[
     ("ruby-stomp", "ruby -rstomp -e 1"),
 ];
 
-/// The directory whose `package.json` pins the Node.js packages that the interop tests need.
-const NODE_DIRECTORY: &str = "tests/interop/node";
-
 /// The variable that names an installation of RabbitMQ 4. If it is set, the tests use that installation instead
 /// of Debian's RabbitMQ 3.
 const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
@@ -124,7 +121,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_peers(workspace)?;
     deny::run(workspace)?;
-    book::run(workspace)?;
+    book::run(workspace, &book::Options::default())?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
@@ -341,13 +338,6 @@ pub(crate) fn install_apicurio(workspace: &Workspace) -> Result<()> {
     let archive = directory.join(format!("{name}-all.tar.gz"));
     cmd!(shell, "tar --extract --file {archive} --directory {directory}").run()?;
     Ok(shell.remove_path(archive)?)
-}
-
-fn install_node_packages(shell: &Shell) -> Result<()> {
-    let _directory = shell.push_dir(NODE_DIRECTORY);
-    cmd!(shell, "npm install --ignore-scripts --no-audit --no-fund --no-package-lock")
-        .run()
-        .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
 }
 
 /// Builds Axis's JMS transport from Debian's source package, unless an earlier run has built it.

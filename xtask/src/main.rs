@@ -39,7 +39,7 @@ enum Task {
     /// Check the licences, sources and security advisories of the dependencies. `interop` does this too.
     Deny,
     /// Build the user guide and check the links in the documentation. `interop` does this too.
-    Book,
+    Book(book::Options),
     /// Build the server, and package it as an archive and a Debian package.
     Dist(dist::Options),
     /// Package the crates, and type-check a new project against the packages. `soak` does this too.
@@ -76,7 +76,7 @@ fn run(task: Task) -> Result<()> {
         Task::Lint(options) => checks::lint(&workspace, &options),
         Task::Interop => interop::run(&workspace),
         Task::Deny => deny::run(&workspace),
-        Task::Book => book::run(&workspace),
+        Task::Book(options) => book::run(&workspace, &options),
         Task::Dist(options) => dist::run(&workspace, &options),
         Task::Package => package::run(&workspace),
         Task::Soak(options) => soak::run(&workspace, &options),

@@ -3,9 +3,12 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use xshell::{Cmd, cmd};
+use xshell::{Cmd, Shell, cmd};
 
 use crate::workspace::Workspace;
+
+/// The directory whose `package.json` pins the Node.js packages that the interop tests need.
+pub(crate) const NODE_DIRECTORY: &str = "tests/interop/node";
 
 /// Returns the path of `program`. If it is not on the `PATH`, installs `package` from conda-forge.
 pub(crate) fn find_or_install(workspace: &Workspace, program: &str, package: &str) -> Result<PathBuf> {
@@ -35,6 +38,13 @@ pub(crate) fn install_from_conda_forge(workspace: &Workspace, name: &str, packag
         .run()?;
     shell.write_file(marker, directory.as_str())?;
     Ok(directory.into())
+}
+
+pub(crate) fn install_node_packages(shell: &Shell) -> Result<()> {
+    let _directory = shell.push_dir(NODE_DIRECTORY);
+    cmd!(shell, "npm install --ignore-scripts --no-audit --no-fund --no-package-lock")
+        .run()
+        .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
 }
 
 pub(crate) fn succeeds(command: &Cmd<'_>) -> bool {

@@ -6,7 +6,7 @@
 use anyhow::Result;
 
 use crate::workspace::{Workspace, run_tests};
-use crate::{dist, interop};
+use crate::{book, dist, interop};
 
 /// The names of the test functions. All are marked `#[ignore]`.
 pub(crate) const SLOW_TESTS: &[&str] = &[
@@ -59,6 +59,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "dead_letters_in_mariadb",
     "dead_letters_on_kafka",
     "first_page_of_100k_dead_letters_is_quick",
+    // The tutorial on the slowest peers.
+    "tutorial_works_on_activemq",
+    "tutorial_works_on_kafka",
+    "tutorial_works_on_rabbitmq",
     // Outages.
     "idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwards",
     // Networks of brokers.
@@ -102,6 +106,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     interop::install_slow_peers(workspace)?;
     workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
     run_tests(workspace.cargo_test().args(["--tests", "--", "--ignored"]).args(SLOW_TESTS))?;
+    book::run(workspace, &book::Options { check_diagrams: true })?;
     dist::test(workspace)
 }
 

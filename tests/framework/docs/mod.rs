@@ -4,8 +4,6 @@ mod evolution;
 mod outage_example;
 mod public_api;
 mod testing_example;
-#[allow(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
-mod tutorial_example;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -89,13 +87,13 @@ fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
     );
 }
 
-/// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tutorial_example.rs` is a copy of
-/// its final program, with these tests in place of `main`.
+/// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tests/providers/tutorial` runs a
+/// copy of its program, with these tests in place of `main`.
 #[test]
-fn final_program_of_the_tutorial_is_identical_to_the_tutorial_example_file() {
+fn program_of_the_tutorial_is_identical_to_the_tested_copy() {
     let page = "docs/guide/tutorial.md";
     let program = snippets(page, "rust,no_run").pop().unwrap();
     let (service, _main) = program.split_once("#[corriere::main]").unwrap();
     let tests = snippets(page, "rust").concat();
-    assert_eq!(format!("{service}{tests}"), include_str!("tutorial_example.rs"));
+    assert_eq!(format!("{service}{tests}"), read("tests/providers/tutorial/service.rs"));
 }

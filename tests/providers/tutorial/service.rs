@@ -14,7 +14,7 @@ struct Email {
     to: String,
 }
 
-#[jms_listener(queue = "orders", ack = "transacted", send_to = "emails")]
+#[jms_listener(queue = "orders", ack = "transacted", send_to = "emails", dead_letter_queue = "orders.failed")]
 async fn on_order(order: Order) -> Result<Email, ListenerError> {
     if !order.address.contains('@') {
         return Err(ListenerError::dead_letter("invalid e-mail address"));
@@ -88,7 +88,7 @@ mod tests {
         app.idle().await;
         app.settled(on_email::DEF).await.failed().times(1).delayed().times(1);
 
-        // The e-mail and its redelivery delay survive. The counts start again from zero.
+        // The waiting e-mail survives. The counts start again from zero.
         let app = app.crash().await;
         app.settled(on_email::DEF).await.delayed().times(1);
 
