@@ -8,6 +8,7 @@ use corriere_core::Clock;
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_net::{BrokerContext, Listener, Network, Protocols};
 use corriere_simulation::{CrashMode, SimFileSystem};
+use corriere_store::fs::{Disk, FileSystem};
 use corriere_tests::broker_helpers::start_unique_broker;
 use rmqtt_codec::types::Publish;
 use rmqtt_codec::v5::{Packet, QoS};
@@ -123,4 +124,38 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
     let mut subscriber = server.connect("subscriber").await;
     server.connect("publisher").await.publish(publish("orders", QoS::ExactlyOnce, "third")).await;
     subscriber.receive("third").await;
+}
+
+#[tokio::test]
+async fn backlogs_of_a_session_and_a_group_survive_a_repair_that_loses_their_filters() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = |number: u32| directory.path().join(number.to_string());
+    let keys = |number| format!("data_directory = '{}'\nstore.max_file_length = '256KiB'", root(number).display());
+    let (app, url) = start_named("rescued", "mqtt", &keys(0)).await;
+    let (mut device, _) = Device::connect(&url, persistent("device")).await;
+    device.subscribe("own/#", QoS::AtLeastOnce).await;
+    device.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    device.disconnect().await;
+    let (mut sender, _) = Device::connect(&url, clean("sender")).await;
+    sender.publish(publish("own/a", QoS::AtLeastOnce, "letter")).await;
+    sender.publish(publish("jobs", QoS::AtLeastOnce, "job")).await;
+    sender.disconnect().await;
+    drop(app.stop().await);
+    // After the first repair, only the checkpoint has the filters.
+    let files: Arc<dyn FileSystem> = Arc::new(Disk);
+    for number in 0..2 {
+        let source = root(number).join("rescued");
+        std::fs::remove_file(source.join("kr-store/state")).unwrap();
+        std::fs::create_dir(root(number + 1)).unwrap();
+        corriere_journal::inspect::repair(&files, &source, &root(number + 1).join("rescued")).unwrap();
+    }
+
+    let (app, url) = start_named("rescued", "mqtt", &keys(2)).await;
+    let (mut device, ack) = Device::connect(&url, persistent("device")).await;
+    assert!(ack.session_present);
+    device.receive("letter").await;
+    device.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    device.receive("job").await;
+    drop(device);
+    drop(app.stop().await);
 }

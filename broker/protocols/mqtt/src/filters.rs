@@ -7,6 +7,7 @@ use std::str::Split;
 use std::sync::Arc;
 
 use corriere_core::{Destination, Message, SubscriptionId};
+use corriere_net::ReadAccess;
 use rmqtt_codec::v5::QoS;
 
 use crate::link::MAILBOX;
@@ -61,6 +62,8 @@ pub(crate) struct Filters {
     groups: BTreeMap<(Destination, Arc<str>), SubscriptionId>,
     shared: BTreeMap<SubscriptionId, (Destination, Options)>,
     last_consumer: SubscriptionId,
+    /// Set if the session also gets the waiting messages that no filter covers. See [`Self::keep_leftovers`].
+    leftovers: Option<ReadAccess>,
 }
 
 impl Filters {
@@ -73,7 +76,18 @@ impl Filters {
             groups: BTreeMap::new(),
             shared: BTreeMap::new(),
             last_consumer: MAILBOX,
+            leftovers: None,
         }
+    }
+
+    /// Lets a resumed session have the waiting messages whose filter is gone, because a repair of the store may have
+    /// lost it. This ends when the client unsubscribes from anything.
+    pub(crate) fn keep_leftovers(&mut self, access: ReadAccess) {
+        self.leftovers = Some(access);
+    }
+
+    pub(crate) fn drop_leftovers(&mut self) {
+        self.leftovers = None;
     }
 
     /// Adds or replaces a subscription. If it is new, returns the consumer through which its messages will arrive.
@@ -114,7 +128,9 @@ impl Filters {
     pub(crate) fn find(&self, consumer: SubscriptionId, message: &Message) -> Option<Matched> {
         let topic = message.headers().destination.as_ref()?;
         let mut matched: Option<Matched> = None;
+        let mut is_covered = false;
         let mut add = |filter: &Destination, options: &Options| {
+            is_covered = true;
             // A leading wildcard does not match the topics that start with `$`.
             let is_hidden = topic.name().starts_with('$') && filter.name().starts_with(['*', '>']);
             let is_local = options.no_local
@@ -140,6 +156,9 @@ impl Filters {
             });
         } else if let Some((filter, options)) = self.shared.get(&consumer) {
             add(filter, options);
+        }
+        if consumer == MAILBOX && !is_covered && self.leftovers.as_ref().is_some_and(|it| it.allows(topic)) {
+            return Some(Matched { qos: QoS::AtLeastOnce, retain_as_published: false, ids: Vec::new() });
         }
         matched
     }

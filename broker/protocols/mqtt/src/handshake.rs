@@ -87,6 +87,9 @@ pub(crate) async fn accept(
         receive_maximum,
         has_expiry,
     };
+    if session_present {
+        session.filters.keep_leftovers(client.read_access());
+    }
     if let Some(contents) = resumed
         && let Err(error) = session.resume(contents).await
     {

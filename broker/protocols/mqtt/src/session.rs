@@ -166,6 +166,7 @@ impl Session {
                 status.push(UnsubscribeAckReason::TopicFilterInvalid);
                 continue;
             };
+            self.filters.drop_leftovers();
             let (existed, receipt) = self.unbind(topic, group);
             status.push(if existed {
                 UnsubscribeAckReason::Success

@@ -1,9 +1,11 @@
 //! Authenticates a remote client and connects it to the broker.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use corriere_core::Destination;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, RemotePeer,
 };
@@ -16,7 +18,7 @@ use crate::identity::Identity;
 use crate::network::Network;
 use crate::registry::Registration;
 #[cfg(feature = "security")]
-use crate::security::{ClientCertificate, Login, Principal, Validity};
+use crate::security::{ClientCertificate, Login, Permission, Principal, Validity};
 use crate::strangers::Stranger;
 use crate::user_id::UserIdConnection;
 
@@ -44,12 +46,32 @@ pub struct Client {
     /// The identity that a server with its own accept loop has already verified.
     #[cfg(feature = "security")]
     verified: Option<Box<Principal>>,
+    /// The user who authenticated last on this socket.
+    #[cfg(feature = "security")]
+    principal: Mutex<Option<Principal>>,
     /// The reason that the client's external login has lapsed.
     lapse: Arc<OnceLock<&'static str>>,
     #[cfg(feature = "security")]
     certificate: Option<ClientCertificate>,
     #[cfg(feature = "security")]
     is_fork: bool,
+}
+
+/// The read permissions of a [`Client`], which follow changes of the rules.
+pub struct ReadAccess(Box<dyn Fn(&Destination) -> bool + Send + Sync>);
+
+impl ReadAccess {
+    /// Returns whether the client may read `destination`.
+    #[must_use]
+    pub fn allows(&self, destination: &Destination) -> bool {
+        self.0(destination)
+    }
+}
+
+impl fmt::Debug for ReadAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadAccess").finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -71,6 +93,8 @@ impl Client {
             is_fork: false,
             #[cfg(feature = "security")]
             verified: None,
+            #[cfg(feature = "security")]
+            principal: Mutex::new(None),
         }
     }
 
@@ -153,7 +177,18 @@ impl Client {
     fn log_in(&self, principal: &Principal) -> Account {
         let account = self.network.account_of(principal);
         *self.account.lock() = account.clone();
+        *self.principal.lock() = Some(principal.clone());
         account
+    }
+
+    /// Returns what the user who authenticated last on this socket may read. Call this after [`Self::connect`].
+    #[must_use]
+    pub fn read_access(&self) -> ReadAccess {
+        #[cfg(feature = "security")]
+        if let Some(principal) = self.principal.lock().clone() {
+            return ReadAccess(Box::new(move |destination| principal.may(Permission::Read, destination)));
+        }
+        ReadAccess(Box::new(|_| true))
     }
 
     /// Returns the memory budget of the user who authenticated last on this socket.

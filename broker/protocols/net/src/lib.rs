@@ -45,7 +45,7 @@ pub mod web;
 mod websocket;
 
 pub use bind_error::{BindError, describe_bind_error};
-pub use client::{Client, shutdown_requested};
+pub use client::{Client, ReadAccess, shutdown_requested};
 pub use corriere_socket::{ReadHalf, WriteHalf, detect_protocol};
 #[cfg(feature = "udp")]
 pub use datagram::{DatagramLink, Greeting};
