@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use corriere_admin::model::{ImportResult, Record};
+use corriere_store::fs::{Disk, FileSystem};
 use serde_json::json;
 use ureq::SendBody;
 use ureq::http::Method;
@@ -19,7 +20,8 @@ use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
-    /// The file to write the export to, or `-` for standard output.
+    /// The file to write the export to, or `-` for standard output. An export that lacks damaged messages replaces no
+    /// file, and goes to `FILE.partial-N` instead.
     file: PathBuf,
     /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
     #[arg(long)]
@@ -44,12 +46,12 @@ impl Export {
             out.flush()?;
             contents
         } else {
-            let contents = save(body.into_reader(), &self.file, terminal)
+            let (contents, saved) = save(body.into_reader(), &self.file, terminal)
                 .with_context(|| format!("cannot export to {name}"))?;
             let (messages, unreadable) = (contents.messages, contents.unreadable.values().sum::<u64>());
             terminal.print(
-                &json!({ "messages": messages, "unreadable": unreadable }),
-                format!("Exported {messages} message(s) to {name}."),
+                &json!({ "messages": messages, "unreadable": unreadable, "file": saved.display().to_string() }),
+                format!("Exported {messages} message(s) to {}.", saved.display()),
             )?;
             contents
         };
@@ -77,16 +79,31 @@ struct Contents {
     unreadable: BTreeMap<String, u64>,
 }
 
-/// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
-/// replaces an earlier one.
-fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<Contents> {
-    let path = std::path::absolute(path)?;
-    let mut temporary = temporary_file(path.parent().unwrap_or(&path), terminal)?;
+/// Writes the export to a temporary file and then renames it, so that neither a failed nor a partial export replaces an
+/// earlier one. Also returns the file's name.
+fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<(Contents, PathBuf)> {
+    let absolute = std::path::absolute(path)?;
+    let directory = absolute.parent().unwrap_or(&absolute);
+    let mut temporary = temporary_file(directory, terminal)?;
     io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
     let contents = verify(temporary.as_file())?;
     temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
-    Ok(contents)
+    let path = if contents.unreadable.is_empty() { path.to_owned() } else { unused_name(path) };
+    temporary.persist(&path)?;
+    Disk.sync_directory(directory)?;
+    Ok((contents, path))
+}
+
+/// Returns the first of `path`, `path.partial-1` and so on that does not exist.
+fn unused_name(path: &Path) -> PathBuf {
+    let (mut name, mut number) = (path.to_owned(), 0);
+    while name.exists() {
+        number += 1;
+        let mut text = path.as_os_str().to_owned();
+        text.push(format!(".partial-{number}"));
+        name = text.into();
+    }
+    name
 }
 
 #[derive(Debug, clap::Args)]
