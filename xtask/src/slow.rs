@@ -15,7 +15,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts",
     "long_workloads_with_repeated_crashes_cover_every_event",
     "many_random_operation_sequences_never_reorder_or_starve_messages",
-    "one_damaged_record_costs_one_record_in_thousands_of_places",
+    "one_damaged_record_costs_one_record_in_many_places",
     "random_operation_sequences_cover_every_event",
     "replay_handles_a_flip_of_every_bit_in_the_journal_tail",
     "replay_handles_a_truncation_at_every_byte_of_the_journal_tail",

@@ -130,7 +130,8 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
 async fn backlogs_of_a_session_and_a_group_survive_a_repair_that_loses_their_filters() {
     let directory = tempfile::tempdir().unwrap();
     let root = |number: u32| directory.path().join(number.to_string());
-    let keys = |number| format!("data_directory = '{}'\nstore.max_file_length = '256KiB'", root(number).display());
+    let keys =
+        |number| format!("data_directory = '{}'\nstore.max_file_length = '256KiB'", root(number).display());
     let (app, url) = start_named("rescued", "mqtt", &keys(0)).await;
     let (mut device, _) = Device::connect(&url, persistent("device")).await;
     device.subscribe("own/#", QoS::AtLeastOnce).await;

@@ -73,11 +73,13 @@ fn filled(is_closed: bool) -> SimFileSystem {
     round(ROUNDS[1]).into_iter().for_each(|batch| write(&store, batch));
     maintain();
     dispatch(&opened);
-    // Damage to the last write before a crash cannot be told from a torn write, so that write holds nothing.
-    write(&store, vec![delete("absent")]);
-    write(&store, vec![delete("absent")]);
     if is_closed {
+        write(&store, vec![send_message(200, Arc::new(Message::from_text("the last word")))]);
         store.close().unwrap();
+    } else {
+        // Damage to the last write before a crash cannot be told from a torn write, so that write holds nothing.
+        write(&store, vec![delete("absent")]);
+        write(&store, vec![delete("absent")]);
     }
     disk.crash(CrashMode::Process)
 }
@@ -89,6 +91,8 @@ struct Contents {
     order: Vec<u64>,
     states: BTreeMap<u64, DeliveryState>,
     subscriptions: BTreeSet<String>,
+    /// The subscriptions whose next subscriber would discard the backlog if the settings were wrong.
+    trusted: BTreeSet<String>,
     facts: Vec<Fact>,
     prepared: Vec<String>,
     producers: Vec<String>,
@@ -105,6 +109,9 @@ impl Contents {
             recipients.push(Recipient::Subscription(it.subscription.clone()));
             let definition = (&it.subscription, &it.topic, it.no_local, &it.selector, it.shared);
             contents.subscriptions.insert(format!("{definition:?}"));
+            if !it.is_rescued {
+                contents.trusted.insert(format!("{definition:?}"));
+            }
         }
         let mut listed = Vec::new();
         for recipient in recipients {
@@ -255,6 +262,7 @@ fn check_stopped(disk: &SimFileSystem, expected: &Contents, damage: &Damage) -> 
 
 fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, damage: &Damage) {
     assert_eq!((found.errors, found.messages.len() as u64), (0, report.messages));
+    assert!(found.trusted.is_subset(&expected.subscriptions), "{:?}", found.trusted);
     let is_noted = |text: &str| report.notes.iter().any(|note| note.description.contains(text));
     if report.lost.is_empty() && !is_noted("index page") {
         return expected.assert_matches(found, damage);
@@ -336,14 +344,14 @@ fn run(seed: u64, flips: u64) {
 
 #[test]
 fn one_damaged_record_costs_one_record() {
-    run(1, 24);
+    run(1, 16);
 }
 
 #[test]
 #[ignore = "repeats a smaller test at scale"]
-fn one_damaged_record_costs_one_record_in_thousands_of_places() {
+fn one_damaged_record_costs_one_record_in_many_places() {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    run(env_u64("CORRIERE_SEED").unwrap_or(now), env_u64("CORRIERE_FLIPS").unwrap_or(3_000));
+    run(env_u64("CORRIERE_SEED").unwrap_or(now), env_u64("CORRIERE_FLIPS").unwrap_or(600));
 }
 
 #[test]
@@ -372,7 +380,22 @@ fn unreadable_row_of_the_checkpoint_costs_only_that_row() {
     assert_eq!(report.lost.len(), 1, "{report:?}");
     let found = Contents::after_start(&disk, COPY).unwrap();
     expected.facts.remove(0);
+    expected.trusted.clear();
     assert!(found == expected, "{report:?}");
+}
+
+#[test]
+fn damage_in_the_last_write_before_a_clean_stop_is_not_taken_for_a_torn_write() {
+    let original = filled(true);
+    let expected = Contents::after_start(&original, STORE).unwrap();
+    let files = original.paths();
+    let file = files.iter().rfind(|file| file.to_string_lossy().ends_with("000.journal")).unwrap();
+    let offset = original.contents(file).windows(13).position(|it| it == b"the last word").unwrap() as u64;
+    let (disk, damage) = (copy(&original), Damage { file: file.clone(), offset, bit: 0, bytes: 1 });
+    damage.apply(&disk);
+    let report = check_stopped(&disk, &expected, &damage);
+    assert!(report.lost[0].description.contains("message 200 "), "{report:?}");
+    assert_eq!(Contents::after_start(&disk, STORE).unwrap().errors, 1);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use corriere_core::provider::{
     Dispatch, Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe,
     SubscriptionKind,
 };
-use corriere_core::{Destination, Message, MessageId};
+use corriere_core::{Destination, Message, MessageId, Selector};
 use tokio::sync::Notify;
 
 use crate::durability::support::{RunningBroker, or_timeout};
@@ -89,6 +89,14 @@ impl Client {
     }
 
     pub(crate) async fn try_subscribe(&self, name: &str) -> Result<SubscriptionId, ProviderError> {
+        self.try_subscribe_with(name, None).await
+    }
+
+    pub(crate) async fn try_subscribe_with(
+        &self,
+        name: &str,
+        selector: Option<&str>,
+    ) -> Result<SubscriptionId, ProviderError> {
         let subscription = SubscriptionId(self.subscriptions.fetch_add(1, Ordering::Relaxed) + 1);
         let subscribe = Subscribe {
             subscription,
@@ -96,7 +104,7 @@ impl Client {
             destination: prices(),
             credit: Credit::Window { prefetch: 10, extension: None },
             is_default_credit: false,
-            selector: None,
+            selector: selector.map(|text| Selector::parse(text).unwrap()),
             is_exclusive: false,
             priority: 0,
             no_local: false,

@@ -326,3 +326,43 @@ async fn dump_and_repair_tools_list_a_topic_message_once_per_subscription() {
         env.options.directory = before;
     }
 }
+
+#[tokio::test]
+async fn first_subscriber_after_a_repair_supplies_the_lost_selector_and_keeps_the_backlog() {
+    const SELECTOR: &str = "region IS NULL";
+    let mut env = TestEnv::simulated();
+    let broker = env.start();
+    let client = Client::connect(&broker, Some("c")).await;
+    for name in ["kept", "replaced"] {
+        client.try_subscribe_with(name, Some(SELECTOR)).await.unwrap();
+    }
+    client.close().await;
+    Client::connect(&broker, None).await.publish("m1").await;
+    env.shutdown(broker, Shutdown::Stop);
+    // The first repair drops the records that created the subscriptions, as reclaiming a segment does.
+    for name in ["first", "second"] {
+        let (files, source) = (env.files(), env.options.directory.clone());
+        files.remove(&source.join("kr-store/state")).unwrap();
+        env.options.directory = source.with_file_name(name);
+        assert_eq!(repair(&files, &source, &env.options.directory).unwrap().messages, 2);
+    }
+
+    let broker = env.restart(env.start(), Shutdown::Stop);
+    assert_eq!(subscription_info(&broker, "kept").selector, None);
+    for (name, selector) in [("kept", SELECTOR), ("replaced", SELECTOR), ("replaced", "region = 'eu'")] {
+        let client = Client::connect(&broker, Some("c")).await;
+        client.try_subscribe_with(name, Some(selector)).await.unwrap();
+        client.close().await;
+    }
+    let assert_state = |broker: &RunningBroker| {
+        let (kept, replaced) = (subscription_info(broker, "kept"), subscription_info(broker, "replaced"));
+        assert_eq!((kept.counts.pending, replaced.counts.pending), (1, 0));
+        assert_eq!(kept.selector.unwrap().as_str(), SELECTOR);
+    };
+    assert_state(&broker);
+    let broker = env.restart(broker, Shutdown::Kill);
+    assert_state(&broker);
+    Client::connect(&broker, Some("c")).await.subscribe("kept").await;
+    assert_eq!(subscription_info(&broker, "kept").counts.pending, 0, "only the first subscriber keeps it");
+    broker.stop();
+}
