@@ -96,6 +96,10 @@ impl Failure {
         self.0.send_modify(|first| _ = first.get_or_insert(error));
     }
 
+    pub(crate) fn get(&self) -> Option<Error> {
+        self.0.borrow().clone()
+    }
+
     pub(crate) async fn wait(&self) -> Error {
         let mut changes = self.0.subscribe();
         let error = changes.wait_for(Option::is_some).await.map(|error| error.clone());

@@ -42,6 +42,7 @@ pub(super) async fn serve(
         let is_closed = tokio::select! {
             is_closed = propose_all(running, leader, &ending.session) => is_closed,
             () = deposed(running, leader) => false,
+            () = running.storage.machine.broken() => false,
             never = release_failed_reads(running, &ending.session) => match never {},
             never = enforce_limit(running, &ending.session) => match never {},
         };
@@ -100,6 +101,9 @@ async fn recover_or_give_way(
 
 /// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
 async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Result<Option<Session>, Error> {
+    if let Some(error) = running.storage.machine.breakage() {
+        return Err(error);
+    }
     // Each attempt would add an entry to those that are stuck.
     if running.health.lock().is_stalled {
         return Ok(None);
@@ -151,7 +155,7 @@ fn acknowledgements(running: &Running) -> Vec<(u64, u64)> {
 async fn propose(running: &Running, leader: LeaderId, proposal: Proposal) -> bool {
     let (responder, result) = ProgressResponder::complete_only();
     let submitted = running.raft.write(proposal).with_leader(leader).responder(responder).await;
-    submitted.is_ok() && matches!(result.await, Ok(Ok(_)))
+    submitted.is_ok() && matches!(result.await, Ok(Ok(_))) && running.storage.machine.breakage().is_none()
 }
 
 /// Waits until `leader` has lost its role or its majority, or has stalled.

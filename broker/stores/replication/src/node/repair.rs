@@ -1,7 +1,7 @@
 //! Replaces damaged data with a copy of the leader's.
 //!
-//! A node whose journals can be opened knows its entries and its vote, even if scrubbing or a read has found damage in
-//! them. It hands over if it leads, and keeps voting until the cluster can do without it. Any other finding cannot wait.
+//! A node whose journals can be opened knows its entries and its vote, even if it has found damage in them
+//! since. It hands over if it leads, and keeps voting until the cluster can do without it. Any other finding cannot wait.
 //!
 //! Either way, the node's run ends with [`Error::Damaged`]. The next run asks the leader for permission, sets the files
 //! aside, and joins like any member without data.

@@ -13,7 +13,7 @@ use corriere_store::{
 };
 use tokio::sync::oneshot;
 
-use crate::error::{Error, Failure};
+use crate::error::Error;
 
 /// The size of the messages that one request loads, in bytes, unless a single message is larger.
 const LOAD_BYTES: u64 = 4 << 20;
@@ -21,21 +21,21 @@ const LOAD_BYTES: u64 = 4 << 20;
 pub(super) const LARGE_BYTES: u64 = 512 << 10;
 
 /// Opens a journal as a replica. `directory` is the node's directory, for errors. A later failure of the journal
-/// sets `failure`.
+/// goes to `on_failure`.
 pub(super) fn open(
     files: &Arc<dyn FileSystem>,
     mut options: JournalOptions,
     directory: &Path,
-    failure: &Failure,
+    on_failure: impl Fn(Error) + Send + Sync + 'static,
 ) -> Result<JournalStore, Error> {
     // The leader enforces the limit before it proposes, because a replica cannot reject a committed entry.
     (options.is_replica, options.store_limit) = (true, None);
     let journal =
         JournalStore::open(Arc::clone(files), options).map_err(|error| Error::from_open(directory, error))?;
-    let (failure, directory) = (failure.clone(), directory.to_owned());
+    let directory = directory.to_owned();
     let watcher = move |event| {
         if let StoreEvent::Failed(error) = event {
-            failure.set(Error::from_store(&directory, &error));
+            on_failure(Error::from_store(&directory, &error));
         }
     };
     journal.open(Box::new(watcher)).map_err(Error::io)?;

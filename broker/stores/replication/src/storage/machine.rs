@@ -2,9 +2,15 @@
 //!
 //! The machine keeps its own state in facts, so that the state is atomic with the messages and is part of every
 //! snapshot.
+//!
+//! Damage can *break* the journal, as when an entry removes a message whose index page is unreadable. The cluster may
+//! still need this node's vote, and its log is sound. The machine therefore keeps applying entries to its state in
+//! memory. The log keeps them until the repair, because no snapshot is ever built again.
 
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_journal::{JournalOptions, JournalStore};
 use corriere_store::fs::FileSystem;
@@ -13,6 +19,7 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
 use super::journal::{self, blocking, offload};
 use super::registers;
@@ -23,6 +30,8 @@ use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, Types, ent
 
 /// The size of the entries that are applied in one batch, in bytes, unless a single entry is larger.
 const BATCH_BYTES: u64 = 2 << 20;
+/// How long after failing a request the journal may report why it has failed.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
@@ -33,7 +42,7 @@ pub(crate) struct Machine(Arc<Shared>);
 struct Shared {
     files: Arc<dyn FileSystem>,
     options: JournalOptions,
-    failure: Failure,
+    failures: Failures,
     /// Replaced when a snapshot is installed.
     journal: Mutex<Arc<JournalStore>>,
     /// Held while the journal changes, so that the two agree.
@@ -43,6 +52,23 @@ struct Shared {
     unreadable: Mutex<Option<String>>,
     /// Held by the snapshot that is being received.
     incoming: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Where a failure of the journal goes.
+#[derive(Clone)]
+struct Failures {
+    /// Ends the node's run.
+    fatal: Failure,
+    breakage: Failure,
+}
+
+impl Failures {
+    fn set(&self, error: Error) {
+        match error {
+            Error::Damaged { .. } => self.breakage.set(error),
+            _ => self.fatal.set(error),
+        }
+    }
 }
 
 /// The contents of a snapshot.
@@ -59,11 +85,12 @@ impl Machine {
         options: JournalOptions,
         failure: Failure,
     ) -> Result<Self, Error> {
-        let arguments = (Arc::clone(&files), options.clone(), failure.clone());
+        let failures = Failures { fatal: failure, breakage: Failure::default() };
+        let arguments = (Arc::clone(&files), options.clone(), failures.clone());
         let journal = blocking(move || {
-            let (files, options, failure) = arguments;
+            let (files, options, failures) = arguments;
             snapshot::replacement(&*files, &options.directory).resume().map_err(Error::io)?;
-            journal::open(&files, options.clone(), &options.directory, &failure)
+            journal::open(&files, options.clone(), &options.directory, move |error| failures.set(error))
         });
         let journal = journal.await?;
         let (state, unreadable) = State::verify(&journal, &options.directory).await?;
@@ -75,7 +102,7 @@ impl Machine {
         Ok(Self(Arc::new(Shared {
             files,
             options,
-            failure,
+            failures,
             journal,
             state,
             summary,
@@ -88,8 +115,26 @@ impl Machine {
         Arc::clone(&self.0.journal.lock())
     }
 
-    /// Describes the damage that scrubbing or a read has found.
+    /// Returns the error that has broken the journal. A broker must then no longer read from it.
+    pub(crate) fn breakage(&self) -> Option<Error> {
+        self.0.failures.breakage.get()
+    }
+
+    /// Waits until the journal is broken.
+    pub(crate) async fn broken(&self) {
+        self.0.failures.breakage.wait().await;
+    }
+
+    /// Returns the journal's `error`, unless its cause is that the journal is broken.
+    async fn tolerate_breakage(&self, error: io::Error) -> io::Result<()> {
+        timeout(CAUSE_TIMEOUT, self.broken()).await.map_err(|_| error)
+    }
+
+    /// Describes the damage that scrubbing, a read or a write has found.
     pub(crate) fn damage(&self) -> Option<String> {
+        if let Some(Error::Damaged { reason, .. }) = self.breakage() {
+            return Some(reason);
+        }
         let scrubbed = self.journal().scrub_status().and_then(|it| it.describe_damage());
         scrubbed.or_else(|| self.0.unreadable.lock().clone())
     }
@@ -226,7 +271,9 @@ impl RaftStateMachine<Types> for Machine {
                 io::Result::Ok((state, journal::write(&journal, operations)))
             });
             let (state, written) = submitted.await?;
-            written.await?;
+            if let Err(error) = written.await {
+                self.tolerate_breakage(error).await?;
+            }
             *self.0.summary.lock() = state.summary();
             for responder in responders {
                 responder.send(());
@@ -253,11 +300,13 @@ impl RaftStateMachine<Types> for Machine {
         };
         let (mut state, shared) = (self.0.state.lock().await, Arc::clone(&self.0));
         let installed = blocking(move || {
-            let Shared { files, options, failure, .. } = &*shared;
+            let Shared { files, options, failures, .. } = &*shared;
             let old = Arc::clone(&shared.journal.lock());
             old.close().map_err(io::Error::other)?;
             incoming.install()?;
-            let opened = journal::open(files, options.clone(), &options.directory, failure);
+            let failures = failures.clone();
+            let opened =
+                journal::open(files, options.clone(), &options.directory, move |error| failures.set(error));
             let journal = Arc::new(opened.map_err(io::Error::other)?);
             *shared.journal.lock() = Arc::clone(&journal);
             *shared.unreadable.lock() = None;
@@ -281,7 +330,11 @@ impl RaftSnapshotBuilder<Types> for Machine {
     /// Makes the applied entries durable in the journal, so that the log can be purged.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = self.meta().await;
-        self.checkpoint().await?;
+        if let Err(error) = self.checkpoint().await {
+            self.tolerate_breakage(error).await?;
+            // An error would stop Raft, and a snapshot would let it purge entries that the journal lacks.
+            return pending().await;
+        }
         Ok(Snapshot { meta, snapshot: SnapshotData::Live(self.clone()) })
     }
 }

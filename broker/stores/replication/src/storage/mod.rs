@@ -81,7 +81,7 @@ impl Storage {
                 return Err(Error::Io(format!("{} is in use by another process", directory.display())));
             }
             damaged::resume(&*files, &directory)?;
-            journal::open(&files, log_options, &directory, &failure)
+            journal::open(&files, log_options, &directory, move |error| failure.set(error))
         });
         let log = Log::recover(log.await?, &directory, failure.clone()).await?;
         let storage = Self { log, machine: Machine::open(files, options, failure.clone()).await? };

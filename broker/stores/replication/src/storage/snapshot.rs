@@ -19,7 +19,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::journal::{self, blocking};
 use super::space::free_bytes;
 use super::state::State;
-use crate::error::{Error, Failure};
+use crate::error::Error;
 use crate::types::SnapshotMeta;
 
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -147,8 +147,7 @@ impl Incoming {
         let (files, mut options) = (Arc::clone(&self.files), self.options.clone());
         let directory = replacement(&*files, &options.directory).incoming();
         options.directory.clone_from(&directory);
-        let journal =
-            blocking(move || journal::open(&files, options.clone(), &options.directory, &Failure::default()));
+        let journal = blocking(move || journal::open(&files, options.clone(), &options.directory, drop));
         let journal = journal.await?;
         let verified = State::verify(&journal, &directory).await;
         blocking(move || journal.close()).await.map_err(Error::io)?;

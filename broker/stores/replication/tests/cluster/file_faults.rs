@@ -142,17 +142,20 @@ impl Directory {
         self.corrupt("journal", body(id).as_bytes());
     }
 
-    /// Flips a bit wherever the files in a subdirectory contain `bytes`.
-    pub(crate) fn corrupt(&self, directory: &str, bytes: &[u8]) {
+    /// Flips a bit wherever the files in a subdirectory contain `bytes`. Returns whether any do.
+    pub(crate) fn corrupt(&self, directory: &str, bytes: &[u8]) -> bool {
+        let mut is_found = false;
         for path in self.list(directory) {
             let Ok(file) = self.files.open(&path, OpenMode::Existing) else { continue };
             for (offset, window) in self.read(&path).unwrap_or_default().windows(bytes.len()).enumerate() {
                 if window[0] == bytes[0] && window == bytes {
                     file.write_all_at(&[bytes[0] ^ 1], offset as u64).unwrap();
                     file.sync_data().unwrap();
+                    is_found = true;
                 }
             }
         }
+        is_found
     }
 
     fn damage_any_file(&self, random: &mut Random) {

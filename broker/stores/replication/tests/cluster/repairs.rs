@@ -16,6 +16,10 @@ use crate::workload::{
 
 const OFTEN: Duration = Duration::from_millis(100);
 const NEVER: Duration = Duration::from_secs(3_600);
+/// More messages than the members' indexes keep in memory.
+const PAGED_BACKLOG: u64 = 200;
+/// The start of a journal record that holds an index page.
+const INDEX_PAGE: &[u8] = b"r:\x0c";
 
 /// Returns a settled cluster, its clients, and a message that every member holds.
 fn started(mut cluster: Cluster, scrub_interval: Duration) -> (Cluster, Clients, Id) {
@@ -55,16 +59,16 @@ fn numbered(number: u64) -> Id {
     Id { producer: 7, number }
 }
 
-/// Returns a settled cluster that never scrubs, and its leader, which has to read the five [`numbered`] messages in the
+/// Returns a settled cluster that never scrubs, and its leader, which has to read `count` [`numbered`] messages in the
 /// queue `backlog` from its disk.
-fn with_backlog(name: &str) -> (Cluster, usize) {
+fn with_backlog(name: &str, count: u64) -> (Cluster, usize) {
     let mut cluster = Cluster::new(name, 3);
     (cluster.journal.scrub_interval, cluster.journal.cleanup_interval) = (NEVER, NEVER);
     cluster.start_all();
     RUNTIME.block_on(Box::pin(async {
         let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Auto).await;
         let queue = Destination::queue("backlog").unwrap();
-        for number in 1..=5 {
+        for number in 1..=count {
             session
                 .send(&queue, &Message::from_text(body(numbered(number))), &SendOptions::default())
                 .await
@@ -88,7 +92,7 @@ fn expect_backlog(cluster: &Cluster, expected: &[u64]) {
         while received.len() < expected.len() {
             let delivery = consumer.receive().await.unwrap().unwrap();
             let text = delivery.message().as_text().unwrap().unwrap();
-            let number = (1..=5).find(|number| text == body(numbered(*number))).unwrap();
+            let number = (1..=PAGED_BACKLOG).find(|number| text == body(numbered(*number))).unwrap();
             if !received.contains(&number) {
                 received.push(number);
             }
@@ -104,7 +108,7 @@ fn expect_backlog(cluster: &Cluster, expected: &[u64]) {
 
 #[test]
 fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
-    let (mut cluster, leader) = with_backlog("unreadable");
+    let (mut cluster, leader) = with_backlog("unreadable", 5);
     cluster.stop((leader + 1) % 3);
     cluster.directory(leader).corrupt_message(numbered(3));
     expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
@@ -115,8 +119,28 @@ fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
 }
 
 #[test]
+fn member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed() {
+    for (name, distance) in [("paged-leader", 0), ("paged-follower", 1)] {
+        let (mut cluster, leader) = with_backlog(name, PAGED_BACKLOG);
+        let victim = (leader + distance) % 3;
+        cluster.stop((leader + 2) % 3);
+        wait_until("a page is written", || cluster.directory(victim).corrupt("journal", INDEX_PAGE));
+        expect_backlog(&cluster, &Vec::from_iter(1..=PAGED_BACKLOG));
+        // Each of these makes the members write a checkpoint, which a damaged index prevents.
+        for _ in 0..5 {
+            confirm(send_bulk(&cluster.broker_urls(), 40_000));
+        }
+        wait_until("the damage is found", || cluster.status(victim).integrity.damage.is_some());
+        confirm(send_bulk(&cluster.broker_urls(), 1));
+        cluster.start_all();
+        repair_reason(&cluster, victim);
+        cluster.settle();
+    }
+}
+
+#[test]
 fn member_that_starts_with_a_damaged_message_votes_while_another_is_down() {
-    let (mut cluster, _) = with_backlog("restarted");
+    let (mut cluster, _) = with_backlog("restarted", 5);
     (0..3).for_each(|index| cluster.stop(index));
     cluster.directory(0).corrupt_message(numbered(3));
     (0..2).for_each(|index| cluster.start(index));
@@ -127,7 +151,7 @@ fn member_that_starts_with_a_damaged_message_votes_while_another_is_down() {
 
 #[test]
 fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read() {
-    let (mut cluster, leader) = with_backlog("hopeless");
+    let (mut cluster, leader) = with_backlog("hopeless", 5);
     let follower = (leader + 1) % 3;
     cluster.stop(follower);
     for index in 0..3 {
@@ -149,7 +173,7 @@ fn follower_with_a_damaged_queue_name_in_its_checkpoint_is_repaired() {
     cluster.stop(victim);
     cluster.start(victim);
     cluster.settle();
-    cluster.directory(victim).corrupt("kr-store", b"archive");
+    assert!(cluster.directory(victim).corrupt("kr-store", b"archive"));
     assert!(repair_reason(&cluster, victim).contains("kr-store"));
     cluster.settle();
     transfer(&cluster, victim);
@@ -175,7 +199,7 @@ fn each_repair_replaces_the_files_of_the_previous_one() {
 
 #[test]
 fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
-    let (mut cluster, leader) = with_backlog("cramped");
+    let (mut cluster, leader) = with_backlog("cramped", 5);
     let victim = (leader + 1) % 3;
     cluster.crash(victim, CrashMode::Process);
     let files = &cluster.machines[victim].files;
@@ -292,7 +316,7 @@ fn damaged_member_serves_while_it_is_needed_but_does_not_restart_without_its_che
     serve(&mut clients);
 
     cluster.stop(0);
-    cluster.directory(0).corrupt("kr-store", b"archive");
+    assert!(cluster.directory(0).corrupt("kr-store", b"archive"));
     cluster.options.election_timeout = Duration::from_millis(100);
     cluster.start(0);
     let error = cluster.failure(0);
