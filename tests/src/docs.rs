@@ -63,11 +63,17 @@ mod kafka {}
 #[doc = include_str!("../../docs/guide/rabbitmq.md")]
 mod rabbitmq {}
 
+#[doc = include_str!("../../docs/guide/activemq.md")]
+mod activemq {}
+
 #[doc = include_str!("../../docs/guide/selectors.md")]
 mod selectors {}
 
 #[doc = include_str!("../../docs/guide/routing.md")]
 mod routing {}
+
+#[doc = include_str!("../../docs/guide/topics.md")]
+mod topics {}
 
 #[doc = include_str!("../../docs/guide/ordering.md")]
 mod ordering {}
@@ -134,6 +140,9 @@ mod high_availability {}
 
 #[doc = include_str!("../../docs/guide/replication.md")]
 mod replication {}
+
+#[doc = include_str!("../../docs/guide/networks.md")]
+mod networks {}
 
 #[doc = include_str!("../../docs/guide/security.md")]
 mod security {}
