@@ -6,6 +6,9 @@ mod readme {}
 #[doc = include_str!("../../docs/guide/getting-started.md")]
 mod getting_started {}
 
+#[doc = include_str!("../../docs/guide/concepts.md")]
+mod concepts {}
+
 #[doc = include_str!("../../docs/guide/tutorial.md")]
 mod tutorial {}
 
