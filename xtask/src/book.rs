@@ -18,7 +18,9 @@ const SOURCES: &[&str] = &["SECURITY.md", "benches/README.md", "benches/targets.
 const MARKDOWN_GLOBS: &[&str] = &[
     "*.md",
     "benches/*.md",
+    "src/*.md",
     "tests/*.md",
+    "tests/store/*.md",
     "xtask/*.md",
     "broker/**/*.md",
     "container/**/*.md",

@@ -1,4 +1,4 @@
-//! Checks that sibling modules do not import each other in a cycle. `CONTRIBUTING.md` explains the rule.
+//! Checks that sibling modules do not import each other in a cycle. `xtask/README.md` explains the rule.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
