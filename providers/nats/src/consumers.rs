@@ -52,7 +52,9 @@ impl Consumer {
         subscription: &Subscription,
     ) -> Result<(Self, Box<Info>), Failure> {
         let consumer = Self::locate(connection, subscription).await?;
-        let info = match consumer.info().await? {
+        let existing = consumer.info().await?;
+        consumer.check_named_stream(existing.as_deref(), subscription).await?;
+        let info = match existing {
             None => consumer.create(subscription).await?,
             Some(info) if subscription.cursor.group.is_some() => info,
             Some(info) => consumer.reopen(info, subscription).await?,
@@ -86,6 +88,41 @@ impl Consumer {
             None => streams::declare(connection, destination).await?,
         };
         Ok(Self { connection: Arc::clone(connection), stream, name })
+    }
+
+    /// Fails if the listener has named a stream that does not store its subject. NATS accepts such a consumer, which then
+    /// receives nothing. What a stream has stored before its subjects were changed can still be consumed.
+    async fn check_named_stream(&self, existing: Option<&Info>, subscription: &Subscription) -> Result<(), Failure> {
+        let Subscription { destination, cursor, .. } = subscription;
+        let names_stream = matches!(cursor.group.as_deref().map(names::split_consumer), Some(Ok((Some(_), _))));
+        if !names_stream || existing.is_some_and(|info| info.num_pending > 0 || info.num_ack_pending > 0) {
+            return Ok(());
+        }
+        let (stream, subject) = (self.stream.as_str(), self.connection.endpoint.subjects.of(destination));
+        match streams::can_store(&self.connection, stream, destination).await {
+            Ok(true) => {}
+            Ok(false) => {
+                let reason = format!(
+                    "stream `{stream}` does not store the subject `{subject}`; correct the listener's destination or its \
+                     `consumer_group`"
+                );
+                return Err(invalid_destination(destination, &reason).into());
+            }
+            // The attempt to create the consumer explains this.
+            Err(failure) if failure.has_code(NOT_FOUND) => {}
+            // A worker need not be allowed to look at its stream.
+            Err(failure) => {
+                if existing.is_none_or(|info| info.delivered.consumer_sequence == 0) {
+                    tracing::warn!(
+                        stream,
+                        subject,
+                        %failure,
+                        "cannot check that the stream in `consumer_group` stores the subject; if not, nothing will arrive"
+                    );
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Applies the rules of subscriptions to an existing consumer that the provider has named.

@@ -217,6 +217,18 @@ pub(crate) fn covers(pattern: &str, filter: &str) -> bool {
     segments.next().is_none()
 }
 
+/// Returns whether some subject matches both filters.
+pub(crate) fn overlaps(first: &str, second: &str) -> bool {
+    let (mut first, mut second) = (first.split('.'), second.split('.'));
+    loop {
+        match (first.next(), second.next()) {
+            (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
+            (Some(one), Some(other)) if one == other || one == "*" || other == "*" => {}
+            _ => return false,
+        }
+    }
+}
+
 fn is_plain(text: &str) -> bool {
     !text.contains(|character: char| character.is_whitespace() || character.is_control())
 }

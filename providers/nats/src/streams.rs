@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, REPLY_TIMEOUT};
 use crate::error::Failure;
 use crate::names;
 
@@ -82,6 +82,22 @@ async fn is_too_narrow(
     }
     let subject = connection.endpoint.subjects.of(destination);
     Ok(!config(connection, stream).await?.subjects.iter().any(|stored| names::covers(stored, &subject)))
+}
+
+/// Returns whether `stream` can get messages for `destination`.
+pub(crate) async fn can_store(
+    connection: &Connection,
+    stream: &str,
+    destination: &Destination,
+) -> Result<bool, Failure> {
+    // An account that does not import this request never gets an answer.
+    let config = timeout(REPLY_TIMEOUT, config(connection, stream)).await.unwrap_or(Err(Failure::TimedOut))?;
+    // Such a stream has messages on other subjects than those that it listens to.
+    if config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some() {
+        return Ok(true);
+    }
+    let filters = connection.endpoint.subjects.filters(destination);
+    Ok(filters.iter().any(|filter| config.subjects.iter().any(|stored| names::overlaps(stored, filter))))
 }
 
 async fn config(connection: &Connection, stream: &str) -> Result<Config, Failure> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, pull};
-use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use async_nats::jetstream::stream::{Config, RetentionPolicy, Source};
 use corriere_core::message::NativeRecord;
 use corriere_core::provider::{Cursor, StartPosition};
 use corriere_core::{Consumer, ConsumerOptions, Error, Message, Session, Timestamp};
@@ -77,6 +77,11 @@ async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_m
     assert_fails(consume(&session, "jobs.*").await, "take that over with `consumer_group`");
     assert_fails(consume_as(&session, "jobs.mail", group("workers")).await, "must not select `jobs.*`");
     assert_fails(consume_as(&session, "jobs.*", group("OTHER.workers")).await, "create the stream");
+    for queue in ["tasks.*", "jobs"] {
+        let expected = format!("stream `JOBS` does not store the subject `{queue}`");
+        assert_fails(consume_as(&session, queue, group("JOBS.idle")).await, &expected);
+    }
+    assert!(stream.consumer_info("idle").await.is_err());
     assert_fails(consume_as(&session, "jobs.*", group("a b")).await, "`NAME` or `STREAM.NAME`");
     let consumer = consume_as(&session, "jobs.*", group("workers")).await.unwrap();
     assert_eq!(next_text(&consumer).await, "next");
@@ -103,6 +108,11 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
     }
 
     assert_fails(consume_as(&session, "jobs.*", group("earliest")).await, "was created for another");
+
+    // A mirror has no subjects of its own.
+    let mirror = Some(Source { name: "JOBS".to_owned(), ..Source::default() });
+    jetstream.create_stream(Config { name: "COPY".to_owned(), mirror, ..Config::default() }).await.unwrap();
+    assert_eq!(next_text(&consume_as(&session, "jobs.mail", group("COPY.reader")).await.unwrap()).await, "old");
 
     let named = |name: &str| pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
     for config in [
