@@ -118,6 +118,14 @@ impl Settings {
                 });
             }
         }
+        if settings.is_tls && settings.uses_tokens() {
+            for (option, value) in &options {
+                if let Err(reason) = oauth::check_tls_option(option.strip_prefix("kafka.").unwrap_or(option), value) {
+                    let (option, reason) = (option.clone(), reason.to_owned());
+                    return Err(ProviderError::InvalidOption { url: settings.url, option, reason });
+                }
+            }
+        }
         if let Err(reason) = settings.token_endpoint.check(settings.uses_tokens()) {
             let option = "kafka.sasl.oauthbearer.token.endpoint.url".to_owned();
             return Err(ProviderError::InvalidOption {

@@ -4,6 +4,7 @@
 //! therefore sends the three requests itself, in versions that Kafka has understood since 2.4.
 
 use std::io;
+use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
 use corriere_core::provider::TlsFiles;
@@ -38,6 +39,23 @@ pub(crate) enum AdminRequest<'a> {
     CreateTopic(&'a NewTopic<'a>),
     DeleteTopic(&'a str),
     DeleteGroup(&'a str),
+}
+
+/// Refuses a TLS property that librdkafka's connections would honour, and those of this module would not.
+pub(crate) fn check_tls_option(name: &str, value: &str) -> Result<(), &'static str> {
+    match (name, value) {
+        ("ssl.ca.location", _) if value == "probe" || Path::new(value).is_dir() => {
+            Err("with `OAUTHBEARER`, it must be a PEM file; omit it to trust the system's certificates")
+        }
+        ("ssl.ca.location" | "ssl.certificate.location" | "ssl.key.location", _)
+        | ("ssl.endpoint.identification.algorithm", "https")
+        | ("enable.ssl.certificate.verification", "true") => Ok(()),
+        _ if name.starts_with("ssl.") || name.starts_with("enable.ssl.") => Err(
+            "with `OAUTHBEARER`, the requests that create and delete topics and groups cannot honour it; use the \
+             connection factory's `tls` settings",
+        ),
+        _ => Ok(()),
+    }
 }
 
 /// Sends `request` to each of the hosts and ports in `nodes`, until one is responsible for it.

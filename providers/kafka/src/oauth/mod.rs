@@ -18,7 +18,7 @@ use rdkafka::client::OAuthToken;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::admin::{AdminRequest, administer};
+pub(crate) use self::admin::{AdminRequest, administer, check_tls_option};
 pub(crate) use self::endpoint::Endpoint;
 
 pub(crate) const MECHANISM: &str = "OAUTHBEARER";

@@ -79,7 +79,8 @@ async fn listener_resumes_after_an_outage_of_the_identity_provider() {
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn topics_and_groups_are_created_and_deleted_with_a_token() {
     let provider = IdentityProvider::start();
-    let session = connect(&url(&provider, "kafka", SECRET)).await.unwrap();
+    let url = url(&provider, "kafka", SECRET).replace("tls.ca=", "kafka.ssl.ca.location=");
+    let session = connect(&url).await.unwrap();
     let temporary = session.create_temporary_queue().await.unwrap();
     or_timeout(temporary.delete()).await.unwrap();
 
@@ -126,5 +127,24 @@ fn option_for_tokens_that_would_have_no_effect_is_refused() {
         let address = format!("//k?kafka.sasl.oauthbearer.{option}");
         let error = corriere_core::provider::provider_for("kafka", &address).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains(SECRET), "{error}");
+    }
+}
+
+#[test]
+fn tls_option_that_only_some_requests_would_honour_is_refused() {
+    for (option, value) in [
+        ("ssl.ca.location", "/"),
+        ("ssl.crl.location", "revoked.pem"),
+        ("ssl.key.password", SECRET),
+        ("ssl.endpoint.identification.algorithm", "none"),
+        ("enable.ssl.certificate.verification", "false"),
+    ] {
+        let parse = |mechanism: &str| {
+            let address = format!("//k?kafka.{option}={value}&kafka.sasl.mechanism={mechanism}");
+            corriere_core::provider::provider_for("kafka+ssl", &address)
+        };
+        let error = parse("OAUTHBEARER").unwrap_err().to_string();
+        assert!(error.contains(option) && error.contains("with `OAUTHBEARER`") && !error.contains(SECRET), "{error}");
+        assert!(parse("PLAIN").is_ok(), "{option}");
     }
 }
