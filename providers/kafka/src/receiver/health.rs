@@ -86,6 +86,8 @@ impl KafkaReceiver {
             if since.elapsed() < patience { health.wait(reason) } else { health.doubt(reason) }
         } else if self.membership == Membership::Evicted {
             health.doubt(format!("the {object} has evicted this member"));
+        } else if let Some(error) = &survey.coordinator_error {
+            health.doubt(format!("the coordinator of the {object} does not answer: {error}"));
         } else if let Some(id) = stalled {
             health.doubt(format!("partition {id} has records that do not arrive"));
         } else if let Some(reason) = commit_problem.as_ref().filter(|_| uncommitted_for > patience) {

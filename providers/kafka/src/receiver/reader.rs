@@ -24,6 +24,8 @@ pub(super) struct Survey {
     pub(super) leaderless: Vec<i32>,
     /// The offset after the last readable record of each other one.
     pub(super) ends: Vec<(i32, i64)>,
+    /// Why the group's coordinator has not answered. It is asked only if there are no partitions.
+    pub(super) coordinator_error: Option<KafkaError>,
 }
 
 pub(super) struct Reader(Client);
@@ -88,12 +90,19 @@ impl Reader {
             if let Some(code) = topic.error() {
                 return Err(KafkaError::MetadataFetch(code.into()));
             }
+            // librdkafka tells a member of a lost coordinator only by revoking its partitions. The member cannot ask either,
+            // because its requests wait for as long as the group rebalances.
+            let mut coordinator_error = None;
+            if partitions.is_empty() {
+                let request = client.list(&[0], Offset::Invalid);
+                coordinator_error = client.consumer.committed_offsets(request, REQUEST_TIMEOUT).err();
+            }
             let has_leader =
                 |id: &i32| topic.partitions().iter().any(|it| it.id() == *id && it.leader() >= 0);
             let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
             let ends = client.offsets_at(&led, Offset::End)?;
             let ends = led.into_iter().zip(ends).filter_map(|(id, end)| Some((id, end?))).collect();
-            Ok(Survey { partition_count: topic.partitions().len() as i32, leaderless, ends })
+            Ok(Survey { partition_count: topic.partitions().len() as i32, leaderless, ends, coordinator_error })
         })
     }
 }

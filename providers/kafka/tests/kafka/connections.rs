@@ -1,13 +1,63 @@
 //! TLS, logins and outages.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use corriere::prelude::*;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::sync::Mutex;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::support::fixture::Kafka;
-use crate::support::{SERVER, connect, next_text, or_timeout, problem, queue, send, start, wait_until};
+use crate::support::{SERVER, connect, next_text, or_timeout, problem, queue, send, start, url, wait_until};
+
+/// The keys of the requests that go to a group's coordinator, other than the one that finds it.
+const GROUP_REQUESTS: [i16; 6] = [8, 9, 11, HEARTBEAT, 13, 14];
+const HEARTBEAT: i16 = 12;
+
+/// The node advertises only one port for a proxy.
+static PROXY_PORT: Mutex<()> = Mutex::const_new(());
+
+#[derive(Default)]
+struct ProxyState {
+    /// Whether a request to a coordinator ends its connection.
+    hides_coordinator: AtomicBool,
+    has_seen_heartbeat: AtomicBool,
+}
+
+async fn start_proxy(state: Arc<ProxyState>) -> JoinHandle<()> {
+    let socket = TcpListener::bind(("127.0.0.1", SERVER.proxy_port)).await.unwrap();
+    tokio::spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((client, _)) = socket.accept().await {
+            connections.spawn(relay(client, Arc::clone(&state)));
+        }
+    })
+}
+
+async fn relay(mut client: TcpStream, state: Arc<ProxyState>) -> io::Result<()> {
+    let mut node = TcpStream::connect(("127.0.0.1", SERVER.proxied_port)).await?;
+    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.split(), node.split());
+    let requests = async {
+        loop {
+            let length = from_client.read_u32().await?;
+            let mut request = vec![0; length as usize];
+            from_client.read_exact(&mut request).await?;
+            let key = i16::from_be_bytes([request[0], request[1]]);
+            state.has_seen_heartbeat.fetch_or(key == HEARTBEAT, Ordering::Relaxed);
+            if GROUP_REQUESTS.contains(&key) && state.hides_coordinator.load(Ordering::Relaxed) {
+                return io::Result::Ok(());
+            }
+            to_node.write_all(&[&length.to_be_bytes()[..], &request].concat()).await?;
+        }
+    };
+    tokio::select! {
+        result = requests => result,
+        result = tokio::io::copy(&mut from_node, &mut to_client) => result.map(drop),
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
@@ -32,20 +82,45 @@ async fn client_logs_in_over_tls_and_explains_a_refusal() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn idle_connection_ends_when_the_cluster_is_unreachable() {
-    let socket = TcpListener::bind(("127.0.0.1", SERVER.proxy_port)).await.unwrap();
-    let proxy = tokio::spawn(async move {
-        let mut connections = JoinSet::new();
-        while let Ok((mut client, _)) = socket.accept().await {
-            let mut node = TcpStream::connect(("127.0.0.1", SERVER.proxied_port)).await.unwrap();
-            connections.spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut node).await });
-        }
-    });
+    let _turn = PROXY_PORT.lock().await;
+    let proxy = start_proxy(Arc::default()).await;
     let url = format!("kafka://127.0.0.1:{}", SERVER.proxy_port);
     let connection = connect(&url).await.unwrap().connection();
     proxy.abort();
     wait_until("the connection has ended", || !connection.is_open()).await;
     let error = connect(&url).await.unwrap_err().to_string();
     assert!(error.contains("Connection refused"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards() {
+    let (_turn, state) = (PROXY_PORT.lock().await, Arc::<ProxyState>::default());
+    let proxy = start_proxy(Arc::clone(&state)).await;
+    let listener = ListenerDef::new("standby", async |_: u32| {}).queue("standby");
+    let handled = |app: &Application| app.container("standby").unwrap().status().handled;
+    let session = connect(&url("")).await.unwrap();
+    let owner = start(&url(""), listener.clone()).await;
+    send(&session, "standby", "1").await.unwrap();
+    wait_until("the owner has the partition", || handled(&owner) == 1).await;
+
+    let proxied = url("").replace(&SERVER.kafka.servers(), &format!("127.0.0.1:{}", SERVER.proxy_port));
+    let standby = start(&proxied, listener).await;
+    wait_until("the standby has joined", || state.has_seen_heartbeat.load(Ordering::Relaxed)).await;
+    wait_until("the standby is up", || problem(&standby, "standby").is_none()).await;
+
+    state.hides_coordinator.store(true, Ordering::Relaxed);
+    let names_coordinator = |reason: String| reason.contains("the coordinator of the group");
+    wait_until("the standby is down", || problem(&standby, "standby").is_some_and(names_coordinator)).await;
+    state.hides_coordinator.store(false, Ordering::Relaxed);
+    wait_until("the standby is up again", || problem(&standby, "standby").is_none()).await;
+
+    or_timeout(owner.stop()).await;
+    send(&session, "standby", "2").await.unwrap();
+    wait_until("the standby has taken over", || handled(&standby) >= 1).await;
+    or_timeout(standby.stop()).await;
+    proxy.abort();
+    _ = proxy.await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
