@@ -120,7 +120,9 @@ impl Settings {
         }
         if settings.is_tls && settings.uses_tokens() {
             for (option, value) in &options {
-                if let Err(reason) = oauth::check_tls_option(option.strip_prefix("kafka.").unwrap_or(option), value) {
+                if let Err(reason) =
+                    oauth::check_tls_option(option.strip_prefix("kafka.").unwrap_or(option), value)
+                {
                     let (option, reason) = (option.clone(), reason.to_owned());
                     return Err(ProviderError::InvalidOption { url: settings.url, option, reason });
                 }

@@ -92,9 +92,14 @@ impl Consumer {
 
     /// Fails if the listener has named a stream that does not store its subject. NATS accepts such a consumer, which then
     /// receives nothing. What a stream has stored before its subjects were changed can still be consumed.
-    async fn check_named_stream(&self, existing: Option<&Info>, subscription: &Subscription) -> Result<(), Failure> {
+    async fn check_named_stream(
+        &self,
+        existing: Option<&Info>,
+        subscription: &Subscription,
+    ) -> Result<(), Failure> {
         let Subscription { destination, cursor, .. } = subscription;
-        let names_stream = matches!(cursor.group.as_deref().map(names::split_consumer), Some(Ok((Some(_), _))));
+        let names_stream =
+            matches!(cursor.group.as_deref().map(names::split_consumer), Some(Ok((Some(_), _))));
         if !names_stream || existing.is_some_and(|info| info.num_pending > 0 || info.num_ack_pending > 0) {
             return Ok(());
         }

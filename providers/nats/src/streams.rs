@@ -91,7 +91,8 @@ pub(crate) async fn can_store(
     destination: &Destination,
 ) -> Result<bool, Failure> {
     // An account that does not import this request never gets an answer.
-    let config = timeout(REPLY_TIMEOUT, config(connection, stream)).await.unwrap_or(Err(Failure::TimedOut))?;
+    let config =
+        timeout(REPLY_TIMEOUT, config(connection, stream)).await.unwrap_or(Err(Failure::TimedOut))?;
     // Such a stream has messages on other subjects than those that it listens to.
     if config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some() {
         return Ok(true);

@@ -11,6 +11,7 @@ mod ledger;
 mod member;
 mod partition;
 mod reader;
+mod records;
 mod turn;
 
 use std::collections::HashMap;
@@ -35,11 +36,12 @@ use self::ledger::Ledger;
 use self::member::Member;
 use self::partition::Partition;
 use self::reader::{Reader, Survey};
+use self::records::Records;
 use crate::blocking::Detached;
 use crate::cluster::{Cluster, Purpose, REQUEST_TIMEOUT, retry};
 use crate::error::{self, Operation};
 use crate::names;
-use crate::record::Tag;
+use crate::record::{Decoder, Tag};
 use crate::settings::Settings;
 
 /// The time between commits while records are being settled.
@@ -335,8 +337,9 @@ impl KafkaReceiver {
                 );
             }
             starts.push((id, ledger.next_offset()));
-            let queue = self.reader.split_queue(id)?;
-            self.partitions.push(Partition::new(&self.subscription.destination, id, ledger, queue));
+            let (queue, destination) = (self.reader.split_queue(id)?, &self.subscription.destination);
+            let records = Records::new(queue, Decoder::new(destination), Arc::clone(&self.wake));
+            self.partitions.push(Partition::new(destination, id, ledger, records));
         }
         self.membership = Membership::Joined;
         // A survey in flight could have an end from before the previous owner's last records.

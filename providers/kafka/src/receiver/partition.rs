@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
-use std::time::{Duration, Instant};
+use std::task::Poll;
+use std::time::Instant;
 
 use corriere_core::Destination;
 use corriere_provider_kit::{Incoming, Window};
-use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::error::{KafkaError, KafkaResult};
 
 use super::checkpoint::Checkpoint;
-use super::client::Events;
 use super::followers::Followers;
 use super::ledger::{Admission, Ledger};
+use super::records::Records;
 use super::turn::Turn;
-use crate::record::{Decoder, Tag};
+use crate::record::Tag;
 
 pub(super) struct Partition {
     pub(super) id: i32,
@@ -23,8 +23,7 @@ pub(super) struct Partition {
     pub(super) is_revoked: bool,
     pub(super) followers: Followers,
     destination: Destination,
-    queue: PartitionQueue<Events>,
-    decoder: Decoder,
+    records: Records,
     has_fetched: bool,
     /// The next record, if the ledger has not admitted it yet.
     waiting: Option<Incoming<Tag>>,
@@ -50,20 +49,14 @@ struct Progress {
 }
 
 impl Partition {
-    pub(super) fn new(
-        destination: &Destination,
-        id: i32,
-        ledger: Ledger,
-        queue: PartitionQueue<Events>,
-    ) -> Self {
+    pub(super) fn new(destination: &Destination, id: i32, ledger: Ledger, records: Records) -> Self {
         Self {
             id,
             ledger,
             is_revoked: false,
             followers: Followers::default(),
             destination: destination.clone(),
-            queue,
-            decoder: Decoder::new(destination),
+            records,
             has_fetched: false,
             waiting: None,
             returned: BTreeMap::new(),
@@ -91,20 +84,21 @@ impl Partition {
         }
         let mut incoming = match self.waiting.take() {
             Some(incoming) => incoming,
-            None => match self.queue.poll(Duration::ZERO) {
-                Some(Ok(record)) => {
+            None => match self.records.poll() {
+                Poll::Ready(Some(Ok(incoming))) => {
                     (self.progress.has_news, self.progress.is_at_end) = (true, false);
-                    self.decoder.decode(&record)
+                    incoming
                 }
-                Some(Err(KafkaError::PartitionEOF(_))) => {
+                Poll::Ready(Some(Err(KafkaError::PartitionEOF(_)))) => {
                     (self.progress.has_news, self.progress.is_at_end) = (true, true);
                     return Ok(true);
                 }
-                Some(Err(error)) => return Err(error),
-                None => {
+                Poll::Ready(Some(Err(error))) => return Err(error),
+                Poll::Ready(None) => {
                     self.progress.has_starved = true;
                     return Ok(false);
                 }
+                Poll::Pending => return Ok(false),
             },
         };
         self.has_fetched = true;
@@ -144,7 +138,7 @@ impl Partition {
     /// Passes the transaction markers below the consumer's `position`, which would otherwise count as lag.
     pub(super) fn on_position(&mut self, position: i64) {
         // Before the first record, the position may be left over from an earlier assignment.
-        if self.waiting.is_none() && self.has_fetched {
+        if self.waiting.is_none() && self.has_fetched && !self.records.is_ahead() {
             self.ledger.advance(position);
         }
     }

@@ -102,7 +102,12 @@ impl Reader {
             let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
             let ends = client.offsets_at(&led, Offset::End)?;
             let ends = led.into_iter().zip(ends).filter_map(|(id, end)| Some((id, end?))).collect();
-            Ok(Survey { partition_count: topic.partitions().len() as i32, leaderless, ends, coordinator_error })
+            Ok(Survey {
+                partition_count: topic.partitions().len() as i32,
+                leaderless,
+                ends,
+                coordinator_error,
+            })
         })
     }
 }

@@ -144,7 +144,10 @@ fn tls_option_that_only_some_requests_would_honour_is_refused() {
             corriere_core::provider::provider_for("kafka+ssl", &address)
         };
         let error = parse("OAUTHBEARER").unwrap_err().to_string();
-        assert!(error.contains(option) && error.contains("with `OAUTHBEARER`") && !error.contains(SECRET), "{error}");
+        assert!(
+            error.contains(option) && error.contains("with `OAUTHBEARER`") && !error.contains(SECRET),
+            "{error}"
+        );
         assert!(parse("PLAIN").is_ok(), "{option}");
     }
 }

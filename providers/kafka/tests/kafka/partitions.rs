@@ -83,6 +83,24 @@ async fn failing_record_holds_back_only_its_key_and_the_offset_also_across_a_res
     assert_key_order(HANDLED.lock().clone(), 100);
 }
 
+/// Each consumer leaves records behind that librdkafka has already handed out.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn backlog_that_was_decoded_ahead_reaches_the_next_consumer_in_order() {
+    create_topics(&["ahead"], 1).await;
+    fill("ahead", 0, (0..6_000).map(|number| ((number % KEYS).to_string(), number)));
+    for numbers in [0..200, 200..3_000, 3_000..6_000] {
+        let session = connect(&url("&jms.prefetchPolicy.all=10")).await.unwrap();
+        let consumer = session.create_consumer(&queue("ahead")).await.unwrap();
+        for number in numbers {
+            let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
+            assert_eq!(delivery.native_record().unwrap().offset(), Some(number));
+        }
+        or_timeout(session.connection().close()).await.unwrap();
+    }
+    wait_for_commit("ahead", 6_000).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kafka; run `cargo xtask interop`"]
 async fn handler_that_deployments_abort_costs_no_attempt() {

@@ -112,7 +112,10 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
     // A mirror has no subjects of its own.
     let mirror = Some(Source { name: "JOBS".to_owned(), ..Source::default() });
     jetstream.create_stream(Config { name: "COPY".to_owned(), mirror, ..Config::default() }).await.unwrap();
-    assert_eq!(next_text(&consume_as(&session, "jobs.mail", group("COPY.reader")).await.unwrap()).await, "old");
+    assert_eq!(
+        next_text(&consume_as(&session, "jobs.mail", group("COPY.reader")).await.unwrap()).await,
+        "old"
+    );
 
     let named = |name: &str| pull::Config { durable_name: Some(name.to_owned()), ..pull::Config::default() };
     for config in [

@@ -16,7 +16,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::checkpoint::Checkpoint;
@@ -48,7 +48,8 @@ pub(super) enum Admission {
 pub(super) struct Ledger {
     /// The offset below which every record has been delivered or skipped.
     next: i64,
-    unsettled: BTreeSet<i64>,
+    /// The delivered offsets that are not settled, in ascending order.
+    unsettled: VecDeque<i64>,
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
     failures: BTreeMap<i64, u32>,
@@ -103,7 +104,7 @@ impl Ledger {
 
     /// Returns the offset below which every record is settled.
     pub(super) fn watermark(&self) -> i64 {
-        self.unsettled.first().copied().unwrap_or(self.next)
+        self.unsettled.front().copied().unwrap_or(self.next)
     }
 
     pub(super) fn unsettled(&self) -> usize {
@@ -134,7 +135,7 @@ impl Ledger {
         } else if self.committed.claim.is_none_or(|claim| offset >= claim) {
             return Admission::Wait;
         }
-        self.unsettled.insert(offset);
+        self.unsettled.push_back(offset);
         self.advance(offset + 1);
         let failures = self.failures.get(&offset).copied().unwrap_or(0);
         Admission::Deliver { failures, is_redelivered: failures > 0 || offset < self.delivered_end }
@@ -150,7 +151,10 @@ impl Ledger {
     }
 
     pub(super) fn settle(&mut self, offset: i64) {
-        if self.unsettled.remove(&offset) {
+        let is_oldest = self.unsettled.front() == Some(&offset);
+        let found = if is_oldest { Ok(0) } else { self.unsettled.binary_search(&offset) };
+        if let Ok(index) = found {
+            self.unsettled.remove(index);
             self.failures.remove(&offset);
             self.attempt.take_if(|attempt| *attempt == offset);
         }
