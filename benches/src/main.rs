@@ -19,8 +19,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-use crate::measure::Workload;
-use crate::runner::Runner;
+use crate::measure::{SharedBroker, Workload};
 use crate::stand_in::StandIn;
 
 /// Run the benchmark suite, or a single workload if one is given.
@@ -33,13 +32,15 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    runner: Runner,
+    runner: runner::Options,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     #[command(flatten)]
     Workload(Box<Workload>),
+    /// Start a broker for the option `--url` of the workloads, print its URL, and stop when standard input closes.
+    Serve { broker: SharedBroker },
     /// Run a broker in place of `corriere broker`.
     #[command(hide = true)]
     Broker(StandIn),
@@ -49,11 +50,12 @@ fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let directory = || directory::create_temp(&arguments.directory);
     match arguments.command {
-        None => arguments.runner.run(directory()?.path()),
+        None => runner::run_suite(&arguments.runner, directory()?.path()),
         Some(Command::Workload(workload)) => {
             println!("{}", workload.run(directory()?.path())?);
             Ok(())
         }
+        Some(Command::Serve { broker }) => broker.serve(directory()?.path()),
         Some(Command::Broker(broker)) => broker.run(),
     }
 }
@@ -61,11 +63,12 @@ fn main() -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::{Section, Suite};
+    use crate::suite::{Row, Suite};
 
     #[test]
     fn every_command_in_the_suite_has_valid_arguments() {
-        for command in Suite::load().unwrap().sections.iter().flat_map(Section::commands) {
+        let suite = Suite::load("suite.toml".as_ref()).unwrap();
+        for command in suite.rows().flat_map(Row::commands).chain(suite.warm_up.iter().map(String::as_str)) {
             let parsed = Arguments::try_parse_from(["bench"].into_iter().chain(command.split(' ')));
             assert!(parsed.is_ok_and(|arguments| arguments.command.is_some()), "{command}");
         }

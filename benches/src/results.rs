@@ -9,14 +9,19 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-#[derive(Debug, Serialize, Deserialize)]
+/// The workload that describes the disk. A run measures it once.
+pub(crate) const FSYNC_SCENARIO: &str = "fsync";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The workload's command-line arguments, which identify the scenario.
     pub(crate) scenario: String,
     /// The number of the round, starting at 1.
-    pub(crate) run: u32,
-    /// A description of the processor and the disk. A resumed run can mix machines.
+    pub(crate) round: u32,
     pub(crate) machine: String,
+    pub(crate) commit: String,
+    /// The time since the previous record, which includes the start of a shared broker.
+    pub(crate) wall_seconds: f64,
     #[serde(flatten)]
     pub(crate) fields: Value,
 }
@@ -37,24 +42,13 @@ impl Results {
         Ok(())
     }
 
-    pub(crate) fn contains(&self, scenario: &str, run: u32) -> bool {
-        self.0.iter().any(|record| record.scenario == scenario && record.run == run)
-    }
-
-    /// Returns the machines in the order of their first result.
-    pub(crate) fn machines(&self) -> Vec<&str> {
-        let mut machines = Vec::new();
-        for record in &self.0 {
-            if !machines.contains(&record.machine.as_str()) {
-                machines.push(record.machine.as_str());
-            }
-        }
-        machines
+    pub(crate) fn contains(&self, scenario: &str, round: u32) -> bool {
+        self.0.iter().any(|record| record.scenario == scenario && record.round == round)
     }
 
     /// Returns the value of `field` in each round of `scenario`.
     pub(crate) fn by_round(&self, scenario: &str, field: &str) -> BTreeMap<u32, f64> {
         let records = self.0.iter().filter(|record| record.scenario == scenario);
-        records.filter_map(|record| Some((record.run, record.fields[field].as_f64()?))).collect()
+        records.filter_map(|record| Some((record.round, record.fields[field].as_f64()?))).collect()
     }
 }

@@ -85,19 +85,13 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    // Counting instructions needs neither the peers nor the server.
-    let needs_servers = args.first().is_none_or(|workload| workload != "instructions");
-    interop::install_valgrind(&workspace.shell)?;
-    if needs_servers {
+    // Counting instructions needs no peer.
+    if args.first().is_some_and(|workload| workload == "instructions") {
+        interop::install_valgrind(&workspace.shell)?;
+    } else {
         interop::install_for_benchmarks(workspace)?;
     }
-    // Applications are measured with Cargo's default release settings, and the server as it is deployed.
-    workspace
-        .cargo("build --release -p corriere-benches --bins -p corriere-examples --example order_pipeline")
-        .run()?;
-    if needs_servers {
-        workspace.cargo("build --profile dist -p corriere-server").run()?;
-    }
+    workspace.cargo("build --release -p corriere-benches -p corriere-server").run()?;
     let runner = workspace.metadata.target_directory.join("release/corriere-bench");
     Ok(workspace.shell.cmd(runner).args(args).run()?)
 }

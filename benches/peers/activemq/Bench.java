@@ -41,6 +41,7 @@ import org.springframework.jms.listener.SessionAwareMessageListener;
 import org.springframework.jms.listener.adapter.MessageListenerAdapter;
 import org.springframework.jms.support.converter.JacksonJsonMessageConverter;
 import org.springframework.jms.support.converter.MessageType;
+import tools.jackson.databind.json.JsonMapper;
 
 /**
  * Benchmarks Spring's JmsTemplate and DefaultMessageListenerContainer against an embedded ActiveMQ broker, or against
@@ -51,7 +52,9 @@ public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
             "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval",
             "database", "window", "json", "pipeline", "workers");
-    private static final Destination FORWARDED = new ActiveMQQueue("bench.forwarded");
+    /** The program ends abruptly and can leave messages unacknowledged, so each run has its own destinations. */
+    private static final String NAME = "bench-" + ProcessHandle.current().pid();
+    private static final Destination FORWARDED = new ActiveMQQueue(NAME + ".forwarded");
     private static final int TIMESTAMP_DIGITS = 20;
 
     private final Map<String, String> options = new HashMap<>();
@@ -64,6 +67,7 @@ public final class Bench {
     private final int batch, fanOut, selectors;
     private final Destination destination;
     private final String padding, pipeline;
+    private final Details details;
     private volatile Histogram latencies;
     private volatile long lastReceivedAt;
 
@@ -83,8 +87,9 @@ public final class Bench {
         batch = (int) number("batch", 1);
         fanOut = (int) number("subscribers", 1);
         selectors = (int) number("selectors", 0);
-        destination = options.containsKey("subscribers") ? new ActiveMQTopic("bench") : new ActiveMQQueue("bench");
+        destination = options.containsKey("subscribers") ? new ActiveMQTopic(NAME) : new ActiveMQQueue(NAME);
         padding = "x".repeat((int) number("payload", 1024) - TIMESTAMP_DIGITS);
+        details = json ? new JsonMapper().readValue(new File("benches/order.json"), Details.class) : null;
     }
 
     public static void main(String[] arguments) throws Exception {
@@ -267,15 +272,15 @@ public final class Bench {
     private void record(Message message) throws JMSException {
         if (json) {
             Order order = (Order) jsonConverter.fromMessage(message);
-            record(order.sent_ns, order.note);
+            record(order.sent_ns(), order.details().equals(details));
         } else {
             String text = ((TextMessage) message).getText();
-            record(Long.parseLong(text, 0, TIMESTAMP_DIGITS, 10), text.substring(TIMESTAMP_DIGITS));
+            record(Long.parseLong(text, 0, TIMESTAMP_DIGITS, 10), text.substring(TIMESTAMP_DIGITS).equals(padding));
         }
     }
 
-    private void record(long sentAt, String receivedPadding) {
-        if (!receivedPadding.equals(padding)) throw new IllegalStateException("corrupt payload");
+    private void record(long sentAt, boolean isIntact) {
+        if (!isIntact) throw new IllegalStateException("corrupt payload");
         long now = System.nanoTime();
         latencies.add(now - sentAt);
         lastReceivedAt = now;
@@ -329,11 +334,7 @@ public final class Bench {
             String timestamp = Long.toString(now);
             return "0".repeat(TIMESTAMP_DIGITS - timestamp.length()) + timestamp + padding;
         }
-        Order order = new Order();
-        order.sequence = sequence;
-        order.sent_ns = now;
-        order.note = padding;
-        return order;
+        return new Order(0, sequence, now, details);
     }
 
     private void send(JmsTemplate template, Object payload, long sequence) throws JMSException {
@@ -356,12 +357,13 @@ public final class Bench {
     }
 
     /** The payload of the JSON scenarios, with the fields of the Rust driver's payload. */
-    public static final class Order {
-        public long producer, sequence, sent_ns;
-        public String customer = "customer-000042";
-        public double price = 12.5;
-        public String note;
-    }
+    public record Order(long producer, long sequence, long sent_ns, Details details) {}
+
+    public record Details(int order_id, String order_date, String shipped_date, String company, String contact_name,
+            String email, String ship_name, String ship_address, String ship_city, String ship_postal_code,
+            String ship_country, double freight, double total, List<Line> lines) {}
+
+    public record Line(String product, double unit_price, int quantity, double discount) {}
 
     /** A latency histogram with 64 buckets per power of two. */
     private static final class Histogram {

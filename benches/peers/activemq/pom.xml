@@ -1,7 +1,7 @@
 <!-- The libraries of Bench.java, which `cargo xtask bench` copies to one directory. Nothing is built. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <!-- Spring Boot chooses the versions. src/report/introduction.md names those of ActiveMQ and Spring. -->
+  <!-- Spring Boot chooses the versions. suite.toml names those of ActiveMQ and Spring. -->
   <parent>
     <groupId>org.springframework.boot</groupId>
     <artifactId>spring-boot-starter-parent</artifactId>

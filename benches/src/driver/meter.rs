@@ -60,20 +60,33 @@ impl Meter {
     }
 
     pub(crate) fn record_text(&self, text: &str) {
-        self.record(Stamp::parse(text).unwrap_or_default());
+        let (stamp, padding) = Stamp::parse(text).unwrap_or_default();
+        self.record(stamp, padding == self.padding);
     }
 
     pub(crate) fn record_order(&self, order: &Order) {
-        self.record(order.parts());
+        self.record(order.stamp(), order.details.is_intact());
     }
 
-    fn record(&self, (stamp, padding): (Stamp, &str)) {
+    /// Records a body that an [`Encoder`](super::Encoder) has built.
+    pub(crate) fn record_body(&self, body: &[u8]) {
+        let text = str::from_utf8(body).unwrap_or_default();
+        if !text.starts_with('{') {
+            return self.record_text(text);
+        }
+        match serde_json::from_str(text) {
+            Ok(order) => self.record_order(&order),
+            Err(_) => self.record(Stamp::default(), false),
+        }
+    }
+
+    fn record(&self, stamp: Stamp, is_intact: bool) {
         let now = self.timestamp(Instant::now());
         let mut received = self.lock();
         received.latencies.push(now.saturating_sub(stamp.sent_ns));
         received.last_ns = now;
         received.count += 1;
-        received.corrupt += u64::from(padding != self.padding);
+        received.corrupt += u64::from(!is_intact);
         received.checksum += u64::from(stamp.sequence);
         drop(received);
         self.window.add_permits(1);

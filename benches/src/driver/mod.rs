@@ -2,6 +2,7 @@
 //! every Rust client sends the same payloads and performs the same checks.
 
 mod meter;
+pub(crate) mod order;
 mod payload;
 
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 pub(crate) use meter::Meter;
-pub(crate) use payload::{Order, Stamp};
+pub(crate) use payload::{Encoder, Order, Stamp};
 
 /// The workload options that every benchmark client supports.
 #[derive(Clone, Debug, clap::Parser)]
@@ -35,7 +36,10 @@ pub(crate) struct Shape {
     /// Maximum number of deliveries in flight.
     #[arg(long, default_value_t = 10_000, env = "BENCH_WINDOW")]
     pub(crate) window: usize,
-    /// Message size in bytes.
+    /// Send the order in `benches/order.json` and parse it again, instead of plain text.
+    #[arg(long, conflicts_with = "batch")]
+    pub(crate) json: bool,
+    /// Size of a plain text message, in bytes.
     #[arg(long, default_value_t = 1024)]
     pub(crate) payload: usize,
     /// Number of messages per transaction. A value of 1 disables transactions.

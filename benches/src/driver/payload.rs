@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::order::Details;
+
 /// Identifies a message and records when it was sent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stamp {
@@ -39,31 +41,47 @@ impl Stamp {
 }
 
 /// The payload of the JSON scenarios.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     producer: u32,
     sequence: u32,
     sent_ns: u64,
-    customer: String,
-    price: f64,
-    note: String,
+    pub(super) details: Details,
 }
 
 impl Order {
-    pub(crate) fn new(padding: &str) -> Self {
-        Self {
-            customer: "customer-000042".to_owned(),
-            price: 12.5,
-            note: padding.to_owned(),
-            ..Self::default()
-        }
+    pub(crate) fn sample() -> Self {
+        Self { producer: 0, sequence: 0, sent_ns: 0, details: Details::sample() }
     }
 
     pub(crate) fn set_stamp(&mut self, stamp: Stamp) {
         (self.producer, self.sequence, self.sent_ns) = (stamp.producer, stamp.sequence, stamp.sent_ns);
     }
 
-    pub(super) fn parts(&self) -> (Stamp, &str) {
-        (Stamp { producer: self.producer, sequence: self.sequence, sent_ns: self.sent_ns }, &self.note)
+    pub(super) fn stamp(&self) -> Stamp {
+        Stamp { producer: self.producer, sequence: self.sequence, sent_ns: self.sent_ns }
+    }
+}
+
+/// Builds the bodies for a client that has no converter.
+#[derive(Clone, Debug)]
+pub(crate) enum Encoder {
+    Text { padding: &'static str },
+    Json(Box<Order>),
+}
+
+impl Encoder {
+    pub(crate) fn new(is_json: bool, padding: &'static str) -> Self {
+        if is_json { Self::Json(Box::new(Order::sample())) } else { Self::Text { padding } }
+    }
+
+    pub(crate) fn encode(&mut self, stamp: Stamp) -> serde_json::Result<String> {
+        match self {
+            Self::Text { padding } => Ok(stamp.to_text(padding)),
+            Self::Json(order) => {
+                order.set_stamp(stamp);
+                serde_json::to_string(order)
+            }
+        }
     }
 }

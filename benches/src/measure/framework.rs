@@ -76,7 +76,7 @@ impl Producer for TemplateProducer {
         if let Some(selectors) = self.load.selectors {
             send = send.property("k", i64::from(stamp.sequence % selectors));
         }
-        if self.load.json {
+        if self.load.shape.json {
             self.order.set_stamp(stamp);
             send.convert_and_send(&self.order).await?;
         } else {
@@ -159,7 +159,7 @@ async fn start(
     meter: &'static Meter,
     listeners: Vec<ListenerDef>,
 ) -> Result<Application> {
-    let converter = if load.json { "json" } else { "text" };
+    let converter = if load.shape.json { "json" } else { "text" };
     let mode = delivery_mode(load);
     let url = load.shape.url.as_deref().unwrap_or("vm://local");
     let mut config = format!(
@@ -220,7 +220,7 @@ fn listeners(load: &Load) -> Vec<ListenerDef> {
         return pipeline_listeners(load, pipeline);
     }
     let base = match load {
-        Load { json: true, .. } => on_order::DEF,
+        _ if load.shape.json => on_order::DEF,
         Load { slow_handler: true, .. } => on_slow_job::DEF,
         _ if load.shape.batch > 1 => on_batch::DEF.set("batch.size", load.shape.batch.to_string()),
         _ => on_text::DEF,
@@ -250,7 +250,7 @@ fn producers(app: &Application, load: &Load, meter: &'static Meter) -> Result<Ve
             destinations,
             load: load.clone(),
             padding: &meter.padding,
-            order: Order::new(&meter.padding),
+            order: Order::sample(),
         })
     };
     (0..load.shape.producers).map(producer).collect()

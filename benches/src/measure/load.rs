@@ -49,8 +49,8 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         Client::Stomp => return stomp::measure(&load).await,
         Client::Mqtt => return mqtt::measure(&load).await,
         Client::Spring => programs::java(directory)?,
-        Client::Ramqp => programs::rust_peer("ramqp")?,
-        Client::Ruststream => programs::rust_peer("ruststream")?,
+        Client::Ramqp => programs::rust_peer("rust", "ramqp")?,
+        Client::Ruststream => programs::rust_peer("rust", "ruststream")?,
     };
     // A peer's driver rejects the options that it does not support.
     let query = load.url_options.map(|options| format!("?{options}")).unwrap_or_default();
@@ -63,7 +63,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .arg(format!("--payload={}", shape.payload))
         .arg(format!("--batch={}", shape.batch))
         .arg(format!("--window={}", shape.window))
-        .args(load.json.then_some("--json"))
+        .args(shape.json.then_some("--json"))
         .args(pipeline.map(|pipeline| format!("--pipeline={}", pipeline.get_name())))
         .args(shape.persistent.then_some("--persistent"))
         .args(shape.messages_each.map(|count| format!("--messages={count}")))

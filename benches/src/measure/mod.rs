@@ -21,6 +21,7 @@ mod saga;
 mod scaling;
 mod scheduled;
 mod server;
+mod shared;
 mod start;
 mod step_timer;
 mod stomp;
@@ -39,7 +40,7 @@ use crate::disk::{self, WriterMode};
 use crate::driver::{Shape, summarize};
 use crate::process::run_for_json;
 use options::{Load, ServerKind};
-pub(crate) use programs::SERVER_VARIABLE;
+pub(crate) use shared::SharedBroker;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Workload {
@@ -113,7 +114,7 @@ pub(crate) enum Workload {
     Start,
     /// Measure a test with `faults` that has 20 steps, in a debug build.
     Faults,
-    /// Run the `order_pipeline` example.
+    /// Build and run the `order_pipeline` example.
     Orders {
         /// Directory that contains `orders.csv` and `order_lines.csv`. Default: the example's sample data.
         #[arg(long, env = "CORRIERE_ORDERS_DIR")]
@@ -198,7 +199,8 @@ impl Workload {
 }
 
 fn order_pipeline(input: Option<&Path>, directory: &Path) -> Result<Value> {
-    let mut command = Command::new(programs::built("examples/order_pipeline")?);
+    let mut command = Command::new("cargo");
+    command.args("run --quiet --release --package corriere-examples --example order_pipeline --".split(' '));
     command.args(["--repeat", "20", "--sink", "count", "--json", "--data"]).arg(directory.join("data"));
     if let Some(input) = input {
         command.arg("--orders").arg(input.join("orders.csv"));

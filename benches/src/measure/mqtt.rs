@@ -145,7 +145,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
     else {
         bail!("the MQTT client supports only one subscriber, with one connection per producer");
     };
-    ensure!(shape.batch == 1 && !load.json, "the MQTT client supports neither --batch nor --json");
+    ensure!(shape.batch == 1 && !shape.json, "the MQTT client supports neither --batch nor --json");
     ensure!(
         !shape.persistent || load.server != Some(ServerKind::Mosquitto),
         "Mosquitto cannot fsync a message before it acknowledges it, so it does not support --persistent"

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::programs::Server;
-use crate::driver::{self, Meter, Producer, Shape, Stamp};
+use crate::driver::{self, Encoder, Meter, Producer, Shape, Stamp};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 const DELIVERY_SUBJECT: &str = "deliveries";
@@ -92,12 +92,12 @@ async fn create(address: &str, subject: &str, definition: &Value) -> Result<Valu
 
 struct Sender {
     connection: Connection,
-    padding: &'static str,
+    encoder: Encoder,
 }
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        self.connection.request("bench", &stamp.to_text(self.padding)).await.map(drop)
+        self.connection.request("bench", &self.encoder.encode(stamp)?).await.map(drop)
     }
 }
 
@@ -111,7 +111,7 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
             acks.clear();
         }
         let (ack_subject, body) = connection.read().await?;
-        meter.record_text(body);
+        meter.record_body(body.as_bytes());
         acks.extend(["PUB ", ack_subject, " 0\r\n\r\n"]);
     }
 }
@@ -161,7 +161,7 @@ pub(super) async fn measure(
     let mut senders = Vec::new();
     for number in 0..shape.producers {
         let connection = Connection::subscribe(address, format!("confirms.{number}")).await?;
-        senders.push(Sender { connection, padding: &meter.padding });
+        senders.push(Sender { connection, encoder: Encoder::new(shape.json, &meter.padding) });
     }
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,

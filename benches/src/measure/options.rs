@@ -85,9 +85,6 @@ pub(crate) struct Load {
     /// Number of connections that the producers share.
     #[arg(long, default_value_t = 1)]
     pub(crate) connections: u32,
-    /// Convert the payloads to and from JSON.
-    #[arg(long, conflicts_with = "batch")]
-    pub(crate) json: bool,
     /// What the listener does with each message. By default, it only verifies the message.
     #[arg(long, value_enum, requires = "json", conflicts_with_all = ["subscribers", "selectors", "queues"])]
     pub(crate) pipeline: Option<Pipeline>,

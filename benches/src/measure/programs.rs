@@ -12,10 +12,10 @@ use super::options::{Safeguards, ServerKind};
 use super::rabbitmq::fixture::free_port;
 use crate::process::{Background, run};
 
-/// The environment variable that names a program to run instead of the `dist` build of the server.
-pub(crate) const SERVER_VARIABLE: &str = "BENCH_SERVER";
-/// The environment variable that names a build of the program in `peers/postgres`.
-const POSTGRES_PEERS_VARIABLE: &str = "BENCH_POSTGRES_PEERS";
+/// The environment variable that names a program to run instead of the server beside this program.
+const SERVER_VARIABLE: &str = "BENCH_SERVER";
+/// The environment variable that names a directory with finished builds of the Rust peers.
+const PEERS_VARIABLE: &str = "BENCH_PEERS";
 /// The directory of the benchmark programs for third-party clients, relative to the workspace root.
 const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -133,7 +133,7 @@ pub(super) fn launch(command: &mut Command, address: SocketAddr) -> Result<(Back
 pub(super) fn corriere_server() -> Result<PathBuf> {
     match std::env::var_os(SERVER_VARIABLE) {
         Some(program) => Ok(program.into()),
-        None => built("../dist/corriere"),
+        None => built("corriere"),
     }
 }
 
@@ -192,22 +192,16 @@ pub(super) fn java(directory: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Returns a command that builds and runs the benchmark program for the third-party Rust client `name`.
-pub(super) fn rust_peer(name: &str) -> Result<Command> {
-    let mut command = Command::new("cargo");
-    command.args(["run", "--quiet", "--release", "--locked", "--bin", name, "--"]);
-    command.current_dir(Path::new(PEERS).join("rust")).env("CARGO_TARGET_DIR", built("peers")?);
-    Ok(command)
-}
-
-/// Returns a command that builds and runs the benchmark program for the other job queues in PostgreSQL.
-pub(super) fn postgres_peers() -> Result<Command> {
-    if let Some(program) = std::env::var_os(POSTGRES_PEERS_VARIABLE) {
-        return Ok(Command::new(program));
+/// Returns a command that builds and runs the program `name` of the package in `peers/{package}`.
+pub(super) fn rust_peer(package: &str, name: &str) -> Result<Command> {
+    if let Some(directory) = std::env::var_os(PEERS_VARIABLE) {
+        return Ok(Command::new(Path::new(&directory).join(name)));
     }
     let mut command = Command::new("cargo");
-    command.args(["run", "--quiet", "--release", "--locked", "--"]).env("SQLX_OFFLINE", "true");
-    command.current_dir(Path::new(PEERS).join("postgres")).env("CARGO_TARGET_DIR", built("peers")?);
+    command
+        .args(["run", "--quiet", "--release", "--locked", "--bin", name, "--"])
+        .env("SQLX_OFFLINE", "true");
+    command.current_dir(Path::new(PEERS).join(package)).env("CARGO_TARGET_DIR", built("peers")?);
     Ok(command)
 }
 

@@ -18,9 +18,9 @@ use serde_json::Value;
 
 use super::framework;
 use super::options::Load;
-use crate::driver::{self, Meter, Producer, Shape, Stamp};
+use super::shared::unused_name;
+use crate::driver::{self, Encoder, Meter, Producer, Shape, Stamp};
 
-const QUEUE: &str = "lapin";
 /// The prefetch count of the hand-written `lapin` consumer. It is larger than the framework's default, so that it
 /// never limits the baseline.
 const PREFETCH: u16 = 1_000;
@@ -44,42 +44,47 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
 }
 
 async fn lapin_loop(shape: &Shape, url: &str) -> Result<Value> {
-    let meter = Meter::leak(shape.payload, shape.window, 1);
+    let (meter, queue) = (Meter::leak(shape.payload, shape.window, 1), unused_name("lapin"));
     let connect =
         async || Connection::connect(url, ConnectionProperties::default()).await?.create_channel().await;
     let (consumer, publisher) = (connect().await?, connect().await?);
     let mut arguments = FieldTable::default();
     arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-    consumer.queue_declare(QUEUE.into(), durable, arguments).await?;
+    consumer.queue_declare(queue.into(), durable, arguments).await?;
     consumer.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
     let deliveries = consumer
-        .basic_consume(QUEUE.into(), "".into(), BasicConsumeOptions::default(), FieldTable::default())
+        .basic_consume(queue.into(), "".into(), BasicConsumeOptions::default(), FieldTable::default())
         .await?;
     let receiver = tokio::spawn(deliveries.try_for_each(move |delivery| async move {
-        meter.record_text(str::from_utf8(&delivery.data).unwrap_or_default());
+        meter.record_body(&delivery.data);
         delivery.ack(BasicAckOptions::default()).await.map(drop)
     }));
     publisher.confirm_select(ConfirmSelectOptions::default()).await?;
-    let producers =
-        (0..shape.producers).map(|_| LapinProducer { channel: publisher.clone(), meter }).collect();
+    let producer =
+        LapinProducer { channel: publisher, queue, encoder: Encoder::new(shape.json, &meter.padding) };
+    let producers = vec![producer; shape.producers as usize];
     let result = driver::run(shape, meter, producers).await;
     receiver.abort();
     result
 }
 
+#[derive(Clone)]
 struct LapinProducer {
     channel: Channel,
-    meter: &'static Meter,
+    queue: &'static str,
+    encoder: Encoder,
 }
 
 impl Producer for LapinProducer {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        let text = stamp.to_text(&self.meter.padding);
+        let text = self.encoder.encode(stamp)?;
         let options = BasicPublishOptions { mandatory: true, immediate: false };
         let persistent = BasicProperties::default().with_delivery_mode(2);
-        let confirm =
-            self.channel.basic_publish("".into(), QUEUE.into(), options, text.as_bytes(), persistent).await?;
+        let confirm = self
+            .channel
+            .basic_publish("".into(), self.queue.into(), options, text.as_bytes(), persistent)
+            .await?;
         ensure!(confirm.await? == Confirmation::Ack(None), "RabbitMQ rejected a message");
         Ok(())
     }

@@ -81,7 +81,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
         anyhow::bail!("the STOMP client supports only one queue, with one connection per producer");
     };
     ensure!(shape.batch == 1, "the STOMP client does not support transactions");
-    ensure!(!load.json, "the STOMP client does not support --json");
+    ensure!(!shape.json, "the STOMP client does not support --json");
     let address = shape.url.as_deref().and_then(|url| url.strip_prefix("stomp://"));
     let address = address.context("the STOMP client requires `--server` or `--url stomp://HOST:PORT`")?;
     let meter = Meter::leak(shape.payload, shape.window, 1);

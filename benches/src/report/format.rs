@@ -1,15 +1,15 @@
 //! Number formatting for tables and charts.
 
-/// Formats `value` with three significant digits and thousands separators.
+/// Formats a positive `value` with up to three significant digits and thousands separators.
 pub(super) fn number(value: f64) -> String {
-    match value.abs() {
-        ..10.0 => format!("{value:.2}"),
+    match value {
+        ..0.1 => format!("{value:.3}"),
+        0.1..10.0 => format!("{value:.2}"),
         10.0..100.0 => format!("{value:.1}"),
         100.0..1_000.0 => format!("{value:.0}"),
-        magnitude => {
-            let step = 10_f64.powf(magnitude.log10().floor() - 2.0);
-            let rounded = indicatif::HumanCount(((magnitude / step).round() * step) as u64);
-            format!("{}{rounded}", if value < 0.0 { "-" } else { "" })
+        _ => {
+            let step = 10_f64.powf(value.log10().floor() - 2.0);
+            indicatif::HumanCount(((value / step).round() * step) as u64).to_string()
         }
     }
 }

@@ -2,6 +2,8 @@
 
 mod floor;
 mod graphile;
+#[path = "../../../src/driver/order.rs"]
+mod order;
 mod river;
 #[path = "../../../src/measure/job_queue/scenarios.rs"]
 mod scenarios;
@@ -11,6 +13,7 @@ use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use sqlx::postgres::PgPoolOptions;
 
+use self::order::Details;
 use self::scenarios::{Scenario, measure};
 
 const WORKER_CONNECTIONS: u32 = 26;

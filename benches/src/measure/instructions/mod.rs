@@ -26,7 +26,7 @@ const CALLERS: u32 = 8;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Scenario {
-    /// 1 KiB of JSON through an embedded broker.
+    /// An order as JSON through an embedded broker.
     Embedded,
     /// 1 KiB of text through a broker in another process.
     Tcp,
@@ -90,7 +90,7 @@ impl<'a> Callgrind<'a> {
         match scenario {
             Scenario::Embedded => self.load("embedded", messages, "--json"),
             Scenario::Tcp => {
-                // The real server's link-time optimization would merge the layers, so the stand-in replaces it.
+                // The stand-in uses the system allocator, whose calls the profile counts.
                 let (address, data) = (free_address()?, tempfile::tempdir_in(self.directory)?);
                 let mut command = self.command("server", messages)?;
                 command.args(["broker", &format!("--listen=tcp://{address}"), "--admin=127.0.0.1:0"]);

@@ -16,6 +16,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("corriere_templates::converter::json", JSON),
     // The derived implementations of serde's traits.
     ("corriere_bench::driver::payload::_::", JSON),
+    ("corriere_bench::driver::order::_::", JSON),
+    ("corriere_bench::driver::order::", VERIFICATION),
     ("corriere_bench::driver::payload::", VERIFICATION),
     ("corriere_bench::driver::meter::", VERIFICATION),
     ("corriere_bench::driver::summarize", VERIFICATION),

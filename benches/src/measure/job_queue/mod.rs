@@ -10,8 +10,9 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use self::scenarios::{Order, Scenario, WORKERS};
-use super::programs::postgres_peers;
+use super::programs::rust_peer;
 use crate::databases::Database;
+use crate::driver::order::Details;
 use crate::process::run_for_json;
 
 const ORDERS: &str = "orders";
@@ -69,7 +70,8 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
     let url = database.url();
     if let Some(peer) = &options.peer {
         let scenario = scenario.to_possible_value().context("the scenario has no name")?;
-        return run_for_json(postgres_peers()?.args([peer.as_str(), scenario.get_name(), &url]));
+        let mut command = rust_peer("postgres", "corriere-bench-postgres-peers")?;
+        return run_for_json(command.args([peer.as_str(), scenario.get_name(), &url]));
     }
     let mut listeners = vec![on_order::DEF];
     if scenario == Scenario::Idle {

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
+use super::Details;
 use super::sqlx::postgres::PgPoolOptions;
 use super::sqlx::{self, PgPool, Postgres, Transaction};
 
 pub(super) const WORKERS: usize = 24;
-const PAYLOAD_BYTES: usize = 300;
 const KEYS: u64 = 1_000;
 const PRODUCERS: u32 = 16;
 const PRODUCE_TIME: Duration = Duration::from_secs(4);
@@ -64,25 +64,20 @@ pub(super) trait Queue: Send + Sync + 'static {
 pub(super) struct Order {
     id: u64,
     pub(super) key: u64,
-    quantity: u32,
-    price: f64,
-    note: String,
+    details: Details,
 }
 
 impl Order {
     /// Ids and keys have a fixed number of digits, so every order has the same size.
     const FIRST_ID: u64 = 1_000_000;
-    const NOTE_BYTES: usize =
-        PAYLOAD_BYTES - r#"{"id":1000000,"key":1000,"quantity":37,"price":12.5,"note":""}"#.len();
 
     fn next() -> Self {
         let id = Self::FIRST_ID + CREATED.fetch_add(1, Ordering::Relaxed);
-        Self { id, key: KEYS + id % KEYS, quantity: 37, price: 12.5, note: "x".repeat(Self::NOTE_BYTES) }
+        Self { id, key: KEYS + id % KEYS, details: Details::sample() }
     }
 
     fn is_intact(&self) -> bool {
-        (self.key, self.quantity, self.price, self.note.len())
-            == (KEYS + self.id % KEYS, 37, 12.5, Self::NOTE_BYTES)
+        self.key == KEYS + self.id % KEYS && self.details.is_intact()
     }
 }
 

@@ -9,7 +9,6 @@ use futures_util::future::try_join_all;
 
 use crate::driver::{Meter, Order, Stamp};
 
-const PAYLOAD_BYTES: usize = 1_024;
 /// The number of concurrent senders, and of keys.
 const SENDERS: u32 = 1_000;
 
@@ -28,11 +27,11 @@ impl Backlog {
         messages: u32,
         has_keys: bool,
     ) -> Result<&'static Self> {
-        let meter = Meter::leak(PAYLOAD_BYTES, 0, 1);
+        let meter = Meter::leak(0, 0, 1);
         let app = start(url, Vec::new()).await?;
         let template = app.template()?;
         let send_share = async |sender: u32| {
-            let mut order = Order::new(&meter.padding);
+            let mut order = Order::sample();
             for sequence in (sender..messages).step_by(SENDERS as usize) {
                 order.set_stamp(Stamp { sequence, ..Stamp::default() });
                 let mut send = template.to(queue);

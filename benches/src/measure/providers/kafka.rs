@@ -16,52 +16,65 @@ use serde_json::{Value, json};
 
 use self::fixture::Kafka;
 use super::backlog::Backlog;
-use crate::driver::{self, Meter, Order, Producer, Shape, Stamp};
+use crate::driver::{self, Encoder, Meter, Order, Producer, Shape, Stamp};
 use crate::measure::framework;
 use crate::measure::options::Load;
 use crate::measure::rabbitmq::fixture::free_port;
+use crate::measure::shared::unused_name;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
 const BACKLOG_MESSAGES: u32 = 200_000;
 const HANDLER_TIME: Duration = Duration::from_millis(10);
 const MESSAGES_PER_WORKER: u32 = 300;
 
+pub(crate) fn start(directory: &Path) -> Kafka {
+    Kafka::start(1, directory, "auto.create.topics.enable=true")
+}
+
+fn servers(url: &str) -> &str {
+    url.trim_start_matches("kafka://")
+}
+
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
-    let kafka = Kafka::start(1, directory, "auto.create.topics.enable=true");
-    load.shape.url = Some(kafka.url());
+    let mut own_node = None;
+    let url = load.shape.url.get_or_insert_with(|| own_node.insert(start(directory)).url()).clone();
     load.shape.persistent = true;
     load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
-    // Otherwise the client that runs second would find a faster JVM.
-    hand_written_loop(&load.shape, &kafka, "warm-up").await?;
-    framework::measure(&load, directory).await?;
+    if own_node.is_some() {
+        // Otherwise the client that runs second would find a faster JVM.
+        hand_written_loop(&load.shape, &url, "warm-up").await?;
+        framework::measure(&load, directory).await?;
+    }
     let mut result = framework::measure(&load, directory).await?;
-    result["loop_msgs_per_s"] = hand_written_loop(&load.shape, &kafka, "loop").await?["msgs_per_s"].take();
+    result["loop_msgs_per_s"] =
+        hand_written_loop(&load.shape, &url, unused_name("loop")).await?["msgs_per_s"].take();
     Ok(result)
 }
 
-async fn hand_written_loop(shape: &Shape, kafka: &Kafka, topic: &'static str) -> Result<Value> {
+async fn hand_written_loop(shape: &Shape, url: &str, topic: &'static str) -> Result<Value> {
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let producer: FutureProducer = ClientConfig::new()
-        .set("bootstrap.servers", kafka.servers())
+        .set("bootstrap.servers", servers(url))
         .set("enable.idempotence", "true")
         .set("linger.ms", "0")
         .create()?;
-    let senders = (0..shape.producers).map(|_| Sender { producer: producer.clone(), topic, meter }).collect();
+    let sender = Sender { producer, topic, encoder: Encoder::new(shape.json, &meter.padding) };
+    let senders = vec![sender; shape.producers as usize];
     let handle = move |payload: &[u8]| {
-        meter.record_text(str::from_utf8(payload)?);
+        meter.record_body(payload);
         anyhow::Ok(())
     };
-    consume_during(kafka, topic, handle, driver::run(shape, meter, senders)).await
+    consume_during(url, topic, handle, driver::run(shape, meter, senders)).await
 }
 
 async fn consume_during<T>(
-    kafka: &Kafka,
+    url: &str,
     topic: &str,
     handle: impl Fn(&[u8]) -> Result<()> + Send + 'static,
     measurement: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let consumer: StreamConsumer = ClientConfig::new()
-        .set("bootstrap.servers", kafka.servers())
+        .set("bootstrap.servers", servers(url))
         .set("group.id", topic)
         .set("topic.metadata.refresh.interval.ms", "1000")
         .set("fetch.queue.backoff.ms", "10")
@@ -88,37 +101,42 @@ async fn consume(consumer: StreamConsumer, handle: impl Fn(&[u8]) -> Result<()>)
     }
 }
 
+#[derive(Clone)]
 struct Sender {
     producer: FutureProducer,
     topic: &'static str,
-    meter: &'static Meter,
+    encoder: Encoder,
 }
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        let text = stamp.to_text(&self.meter.padding);
+        let text = self.encoder.encode(stamp)?;
         let record = FutureRecord::<(), _>::to(self.topic).payload(&text);
         self.producer.send(record, Duration::ZERO).await.map_err(|(error, _)| error)?;
         Ok(())
     }
 }
 
-pub(super) async fn measure_backlog(directory: &Path) -> Result<Value> {
-    let kafka = Kafka::start(1, directory, "");
-    drain_by_hand(&kafka, "warm-up", BACKLOG_MESSAGES / 4).await?;
-    let backlog = Backlog::fill(&kafka.url(), "listener", BACKLOG_MESSAGES, false).await?;
-    let listener = backlog.drain(backlog.listener("listener")).await?;
-    let by_hand = drain_by_hand(&kafka, "loop", BACKLOG_MESSAGES).await?;
+pub(super) async fn measure_backlog(url: Option<String>, directory: &Path) -> Result<Value> {
+    let mut own_node = None;
+    let url = url.unwrap_or_else(|| own_node.insert(start(directory)).url());
+    if own_node.is_some() {
+        drain_by_hand(&url, "warm-up", BACKLOG_MESSAGES / 4).await?;
+    }
+    let topic = unused_name("listener");
+    let backlog = Backlog::fill(&url, topic, BACKLOG_MESSAGES, false).await?;
+    let listener = backlog.drain(backlog.listener(topic)).await?;
+    let by_hand = drain_by_hand(&url, unused_name("loop"), BACKLOG_MESSAGES).await?;
     Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
 }
 
-async fn drain_by_hand(kafka: &Kafka, topic: &'static str, messages: u32) -> Result<f64> {
-    let backlog = Backlog::fill(&kafka.url(), topic, messages, false).await?;
-    consume_during(kafka, topic, move |payload| backlog.record_json(payload), backlog.rate()).await
+async fn drain_by_hand(url: &str, topic: &'static str, messages: u32) -> Result<f64> {
+    let backlog = Backlog::fill(url, topic, messages, false).await?;
+    consume_during(url, topic, move |payload| backlog.record_json(payload), backlog.rate()).await
 }
 
 pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
-    let kafka = Kafka::start(1, directory, "");
+    let kafka = start(directory);
     let one = drain_keys(&kafka.url(), "one", 1).await?;
     let many = drain_keys(&kafka.url(), "many", 64).await?;
     Ok(json!({ "msgs_per_s": many, "one_worker_msgs_per_s": one }))

@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use clap::Subcommand;
 use serde_json::Value;
 
+pub(super) use self::kafka::start as start_kafka;
 use super::options::Load;
 
 #[derive(Debug, Subcommand)]
@@ -17,7 +18,11 @@ pub(crate) enum Scenario {
     /// Measure a template and a listener on Kafka, and an `rdkafka` loop.
     Kafka(Load),
     /// Measure how fast a listener and an `rdkafka` loop drain a topic.
-    KafkaBacklog,
+    KafkaBacklog {
+        /// URL of a node that is already running and warm.
+        #[arg(long)]
+        url: Option<String>,
+    },
     /// Measure 64 workers and 1 worker on one Kafka partition, with 1,000 keys and a 10 ms handler.
     KafkaKeys,
     /// Measure a template and a listener on NATS, and an `async-nats` loop.
@@ -29,14 +34,11 @@ pub(crate) enum Scenario {
 impl Scenario {
     pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
         if let Self::Kafka(load) | Self::Nats(load) = &self {
-            ensure!(
-                load.shape.batch == 1 && load.shape.url.is_none() && !load.json,
-                "the hand-written loops do not support --batch, --url and --json"
-            );
+            ensure!(load.shape.batch == 1, "the hand-written loops do not support --batch");
         }
         match self {
             Self::Kafka(load) => Box::pin(kafka::measure(load, directory)).await,
-            Self::KafkaBacklog => Box::pin(kafka::measure_backlog(directory)).await,
+            Self::KafkaBacklog { url } => Box::pin(kafka::measure_backlog(url, directory)).await,
             Self::KafkaKeys => Box::pin(kafka::measure_keys(directory)).await,
             Self::Nats(load) => Box::pin(nats::measure(load, directory)).await,
             Self::NatsBacklog => Box::pin(nats::measure_backlog(directory)).await,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::consumer::{PullConsumer, pull};
@@ -11,7 +11,7 @@ use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 
 use super::backlog::Backlog;
-use crate::driver::{self, Meter, Producer, Shape, Stamp};
+use crate::driver::{self, Encoder, Meter, Producer, Shape, Stamp};
 use crate::measure::framework;
 use crate::measure::options::Load;
 use crate::measure::programs::Server;
@@ -21,6 +21,7 @@ const NAME: &str = "loop";
 const BACKLOG_MESSAGES: u32 = 50_000;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
+    ensure!(load.shape.url.is_none(), "the `async-nats` loop does not support --url");
     let server = Server::start_nats(1, false, directory)?.remove(0);
     load.shape.url = Some(server.url.clone());
     load.shape.persistent = true;
@@ -62,12 +63,13 @@ async fn hand_written_loop(shape: &Shape, url: &str) -> Result<Value> {
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let consumer = Box::pin(create_consumer(url)).await?;
     let receiver = tokio::spawn(consume(consumer.messages().await?, move |payload| {
-        meter.record_text(str::from_utf8(payload)?);
+        meter.record_body(payload);
         Ok(())
     }));
     let sending = jetstream::new(async_nats::connect(url).await?);
+    let encoder = Encoder::new(shape.json, &meter.padding);
     let senders = (0..shape.producers)
-        .map(|id| Sender { context: sending.clone(), meter, id: id.to_string(), sent: 0 })
+        .map(|id| Sender { context: sending.clone(), encoder: encoder.clone(), id: id.to_string(), sent: 0 })
         .collect();
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
@@ -85,7 +87,7 @@ async fn consume(mut messages: pull::Stream, handle: impl Fn(&[u8]) -> Result<()
 
 struct Sender {
     context: jetstream::Context,
-    meter: &'static Meter,
+    encoder: Encoder,
     id: String,
     sent: u64,
 }
@@ -96,7 +98,7 @@ impl Producer for Sender {
         self.sent += 1;
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, format!("{}-{}", self.id, self.sent));
-        let payload = stamp.to_text(&self.meter.padding).into();
+        let payload = self.encoder.encode(stamp)?.into();
         self.context.publish_with_headers(NAME, headers, payload).await?.await?;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Benchmarks the ramqp AMQP 1.0 client against ramqp-broker or Corriere.
 
 #[path = "../../../../src/driver/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "this driver sends only text")]
+#[allow(dead_code, unused_imports, reason = "this driver has no converter")]
 mod driver;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -10,18 +10,18 @@ use clap::Parser;
 use ramqp::Connection;
 use ramqp::types::messaging::{Body, DeliveryState, Header, Message};
 
-use driver::{Meter, Producer, Shape, Stamp};
+use driver::{Encoder, Meter, Producer, Shape, Stamp};
 
 struct Link {
     producer: ramqp::Producer,
     _session: ramqp::Session,
     durable: bool,
-    padding: &'static str,
+    encoder: Encoder,
 }
 
 impl Producer for Link {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        let mut message = Message::data(Bytes::from(stamp.to_text(self.padding)));
+        let mut message = Message::data(Bytes::from(self.encoder.encode(stamp)?));
         message.header = Some(Header { durable: self.durable, priority: 4, ..Header::default() });
         if self.durable {
             let state = self.producer.send(message).await?;
@@ -37,7 +37,7 @@ async fn consume(mut consumer: ramqp::Consumer, meter: &Meter) -> Result<()> {
     loop {
         let delivery = consumer.recv().await?;
         let Body::Data(parts) = delivery.message()?.body else { bail!("expected a data section") };
-        meter.record_text(str::from_utf8(&parts[0])?);
+        meter.record_body(&parts[0]);
         consumer.accept(&delivery).await?;
     }
 }
@@ -57,7 +57,8 @@ async fn main() -> Result<()> {
     for _ in 0..shape.producers {
         let session = sending.begin_session().await?;
         let producer = session.create_producer(address).await?;
-        links.push(Link { producer, _session: session, durable: shape.persistent, padding: &meter.padding });
+        let encoder = Encoder::new(shape.json, &meter.padding);
+        links.push(Link { producer, _session: session, durable: shape.persistent, encoder });
     }
     tokio::select! {
         result = driver::run(&shape, meter, links) => println!("{}", result?),

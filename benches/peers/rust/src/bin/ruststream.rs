@@ -1,7 +1,7 @@
 //! Benchmarks a ruststream publisher and `#[subscriber]` on ruststream's in-memory broker, with JSON payloads.
 
 #[path = "../../../../src/driver/mod.rs"]
-#[allow(dead_code, reason = "this driver sends only JSON")]
+#[allow(dead_code, unused_imports, reason = "this driver sends only JSON")]
 mod driver;
 
 use std::convert::Infallible;
@@ -50,8 +50,7 @@ async fn main() -> anyhow::Result<()> {
             scope.include(on_order);
         });
     let _running = app.start().await?;
-    let producer =
-        |_| OrderProducer { publisher: broker.publisher(), order: Order(driver::Order::new(&meter.padding)) };
+    let producer = |_| OrderProducer { publisher: broker.publisher(), order: Order(driver::Order::sample()) };
     println!("{}", driver::run(&shape, meter, (0..shape.producers).map(producer).collect()).await?);
     Ok(())
 }
