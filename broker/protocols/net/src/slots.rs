@@ -76,7 +76,7 @@ impl Admission {
             () = self.stranger.displaced() => return,
         }
         self.tickets = Vec::new();
-        pending().await
+        pending::<()>().await;
     }
 }
 

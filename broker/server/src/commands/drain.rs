@@ -333,8 +333,13 @@ impl Drain {
                 }
             }
             _ => {
-                let checked = expect_empty(&mut reader, "the name is not valid in Corriere").await;
-                checked.map(|()| _ = self.not_copied.insert((part, "its name is not valid there")))
+                self.skip(
+                    &mut reader,
+                    part,
+                    "the name is not valid in Corriere",
+                    "its name is not valid there",
+                )
+                .await
             }
         };
         reader.close().await;
@@ -375,20 +380,30 @@ impl Drain {
         let mut reader = self.source.subscription(subscription).await?;
         let part = Part::Subscription(subscription.clone());
         let result = if subscription.name.starts_with(NETWORK_SUBSCRIPTION_PREFIX) {
-            let checked =
-                expect_empty(&mut reader, "a network connector has not forwarded its messages").await;
-            checked
-                .map(|()| _ = self.not_copied.insert((part, "replace its network connector with a bridge")))
+            let advice = "replace its network connector with a bridge";
+            self.skip(&mut reader, part, "a network connector has not forwarded its messages", advice).await
         } else if MQTT_SUBSCRIPTION_PREFIXES.iter().any(|prefix| subscription.name.starts_with(*prefix)) {
             // No MQTT client would read the copy, and it would collect messages forever.
-            let checked = expect_empty(&mut reader, "an MQTT client has not received its messages").await;
             let advice = "its MQTT client gets nothing until it subscribes again";
-            checked.map(|()| _ = self.not_copied.insert((part, advice)))
+            self.skip(&mut reader, part, "an MQTT client has not received its messages", advice).await
         } else {
             self.move_messages(&mut reader, &part, &section, survey.time).await
         };
         reader.close().await;
         result
+    }
+
+    /// Leaves `part` on ActiveMQ. Fails with `reason` if it has messages, and otherwise notes `advice` for the report.
+    async fn skip(
+        &mut self,
+        reader: &mut Reader,
+        part: Part,
+        reason: &str,
+        advice: &'static str,
+    ) -> Result<()> {
+        expect_empty(reader, reason).await?;
+        self.not_copied.insert((part, advice));
+        Ok(())
     }
 
     /// Creates the queue or subscription even if it is empty, because it must receive what is published from now on.

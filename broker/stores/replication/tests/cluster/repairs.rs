@@ -163,6 +163,16 @@ fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read(
     transfer(&cluster, leader);
     expect_backlog(&cluster, &[1, 2, 4, 5]);
     assert!(cluster.machines.iter().all(|machine| machine.repairs() == 0));
+
+    // The runbook's steps.
+    transfer(&cluster, follower);
+    expect_backlog(&cluster, &[3]);
+    cluster.settle();
+    cluster.stop(leader);
+    cluster.start(leader);
+    repair_reason(&cluster, follower);
+    wait_until("no damage is left", || (0..3).all(|it| cluster.status(it).integrity.damage.is_none()));
+    cluster.settle();
 }
 
 #[test]
