@@ -15,7 +15,14 @@
     if (theme === drawnTheme) return;
     drawnTheme = theme;
 
-    mermaid.initialize({ startOnLoad: false, suppressErrorRendering: true, theme, sequence: { mirrorActors: false } });
+    mermaid.initialize({
+      startOnLoad: false,
+      suppressErrorRendering: true,
+      theme,
+      // With the default fonts, Mermaid can measure a note in one font and draw it in a wider one.
+      fontFamily: "sans-serif",
+      sequence: { mirrorActors: false },
+    });
     for (const [index, diagram] of diagrams.entries()) {
       try {
         const { svg } = await mermaid.render(`diagram-${theme}-${index}`, diagram.source);

@@ -1,5 +1,5 @@
 // Opens each page of the built guide that has a diagram, and fails unless all are drawn, in a light and a dark theme.
-// Usage: node book-diagrams.js BOOK_HTML_DIRECTORY
+// Usage: node book-diagrams.js BOOK_HTML_DIRECTORY [PAGE...]
 //
 // If BOOK_SCREENSHOTS names a directory, the script saves a picture of every diagram there.
 
@@ -11,6 +11,7 @@ const { pathToFileURL } = require("node:url");
 const { chromium } = require("playwright-core");
 
 const book = path.resolve(process.argv[2]);
+const namedPages = process.argv.slice(3);
 const screenshots = process.env.BOOK_SCREENSHOTS;
 // The book's themes, and those that Mermaid must use with them.
 const THEMES = { light: "neutral", navy: "dark" };
@@ -40,7 +41,7 @@ async function check(page, file) {
 async function main() {
   // `print.html` repeats all pages.
   const pages = readdirSync(book, { recursive: true }).filter((file) => file.endsWith(".html") && file !== "print.html");
-  const files = pages.filter(countDiagrams);
+  const files = (namedPages.length > 0 ? namedPages : pages).filter(countDiagrams);
   assert.ok(files.length > 0, `${book} has no diagrams`);
 
   const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();

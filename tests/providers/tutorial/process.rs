@@ -16,7 +16,7 @@ async fn main() -> Result<(), Error> {
     let mut listeners = vec![on_order::DEF, on_email::DEF];
     if arguments.is_empty() {
         let print = async |order: Order| println!("order {} is a dead letter", order.id);
-        listeners.push(corriere::listener::ListenerDef::new("print", print).queue("orders.failed"));
+        listeners.push(ListenerDef::new("print", print).queue("orders.failed"));
     }
     let app = Application::from_env()?.listeners(listeners).start().await?;
     if let Some((id, address)) = arguments.split_once(' ') {
