@@ -9,6 +9,7 @@ use async_nats::jetstream::consumer::{AckPolicy, Config, Info};
 use async_nats::jetstream::{AckKind, ErrorCode};
 use async_nats::{HeaderMap, Subject, Subscriber};
 use bytes::Bytes;
+use corriere_core::DiscardReason;
 use corriere_core::provider::{ProviderError, StartPosition, SubscriptionKind};
 use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
@@ -142,12 +143,11 @@ impl Consumer {
         if self.is_in_use().await? {
             return Err(context.subscription_in_use(kind, "a consumer with a different topic").into());
         }
-        tracing::warn!(
-            consumer = self.name,
-            discarded = info.num_pending + info.num_ack_pending as u64,
-            "replacing a NATS subscription whose topic has changed"
-        );
         self.delete().await?;
+        let discarded = info.num_pending + info.num_ack_pending as u64;
+        if discarded > 0 {
+            DiscardReason::SubscriptionReplaced.record(&subscription.destination, discarded);
+        }
         self.create(subscription).await
     }
 

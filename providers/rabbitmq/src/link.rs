@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{ConnectionId, Destination, Message};
+use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
 use corriere_provider_kit::{Batch, Confirm, Link, Subscription, invalid_destination};
 use lapin::types::ShortString;
 use tokio::sync::Mutex;
@@ -119,7 +119,7 @@ impl Link for RabbitLink {
         if topology.consumer_count(&queue).await.map_err(report)?.is_none() {
             return Err(self.connector.context.unknown_subscription(kind));
         }
-        if !topology.delete_if_unused(&queue).await.map_err(report)? {
+        if topology.delete_if_unused(&queue).await.map_err(report)?.is_none() {
             return Err(self.connector.context.subscription_in_use(kind, "a consumer"));
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Link for RabbitLink {
             return Ok(());
         }
         let deleted = self.topology.lock().await.delete(&routing_key(destination)).await;
-        deleted.map_err(|error| self.connector.report(&error))
+        deleted.map(drop).map_err(|error| self.connector.report(&error))
     }
 
     async fn close(&self) {
@@ -177,9 +177,11 @@ async fn declare(
     if kind.name().is_none() {
         topology.declare_exclusive(queue).await?;
     } else if !topology.declare_subscription(queue, destination, kind.is_durable()).await? {
-        let is_replaced = topology.delete_if_unused(queue).await?
-            && topology.declare_subscription(queue, destination, kind.is_durable()).await?;
-        if !is_replaced {
+        let Some(discarded) = topology.delete_if_unused(queue).await? else { return Ok(None) };
+        if discarded > 0 {
+            DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
+        }
+        if !topology.declare_subscription(queue, destination, kind.is_durable()).await? {
             return Ok(None);
         }
     }

@@ -139,21 +139,22 @@ impl Topology {
         }
     }
 
-    /// Deletes `queue` if it has no consumers, and returns `false` otherwise. The consumer count is checked
-    /// several times, because RabbitMQ still counts a cancelled consumer until its last ack has been
-    /// replicated.
-    pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<bool> {
+    /// Deletes `queue` and returns the number of messages that it held, or `None` if it has consumers. The
+    /// consumer count is checked several times, because RabbitMQ still counts a cancelled consumer until its
+    /// last ack has been replicated.
+    pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<Option<u32>> {
         for _ in 0..CONSUMER_CHECKS {
             if self.consumer_count(queue).await?.unwrap_or(0) == 0 {
-                return self.delete(queue).await.map(|()| true);
+                return self.delete(queue).await.map(Some);
             }
             tokio::time::sleep(CONSUMER_CHECK_INTERVAL).await;
         }
-        Ok(false)
+        Ok(None)
     }
 
-    pub(crate) async fn delete(&mut self, queue: &ShortString) -> Result<()> {
-        self.channel().await?.queue_delete(queue.clone(), QueueDeleteOptions::default()).await.map(drop)
+    /// Deletes `queue`, and returns the number of messages that it held.
+    pub(crate) async fn delete(&mut self, queue: &ShortString) -> Result<u32> {
+        self.channel().await?.queue_delete(queue.clone(), QueueDeleteOptions::default()).await
     }
 
     pub(crate) async fn close(&self) {
