@@ -164,7 +164,7 @@ impl Connection<'_> {
         match frame.command {
             "SEND" => Kind::Send,
             "ACK" | "NACK" => Kind::Settlement,
-            "COMMIT" => Kind::Commit(self.session.acknowledged_in_transaction(frame)),
+            "COMMIT" => Kind::Commit(self.session.deliveries_at_stake(frame)),
             _ => Kind::Other,
         }
     }

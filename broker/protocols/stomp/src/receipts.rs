@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     Send,
     /// Settles messages. If the broker fails to do that, only the end of the connection has them delivered again.
     Settlement,
-    /// Has the subscription and the number of each delivery that the transaction acknowledges.
+    /// Has the subscription and the number of each delivery that a rollback leaves unsettled.
     Commit(Vec<(SubscriptionId, u64)>),
     Other,
 }

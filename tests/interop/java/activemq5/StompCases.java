@@ -51,8 +51,10 @@ final class StompCases {
         }
         for (String composite : List.of("{}.a,,{}.b", "{}.a,{}.a", "{}.a,{}.b?x=1")) {
             send(composite, "", "body", null);
-            subscribe(composite, "", null);
         }
+        subscribe("{}.a,,{}.b", "", null);
+        subscribe("{}.a,{}.b?x=1", "", null);
+        subscribe("{}.a,{}.a", "", "A composite that repeats a member");
         send("{}.room?consumer.unknown=1", "", "body", null);
         subscribe("{}.room?consumer.dispatchAsync=false", "", UNKNOWN_SETTING);
         send("{}.*", "", "body", "A send to a wildcard");

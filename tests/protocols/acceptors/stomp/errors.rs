@@ -84,6 +84,29 @@ async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_mess
 }
 
 #[tokio::test]
+async fn refused_settlement_rolls_its_transaction_back_unless_it_is_a_repetition() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("in", &["order"]).await;
+    peer.subscribe("in\nack:client").await;
+    let order = peer.message("order").await;
+    peer.request("BEGIN\ntransaction:t").await;
+    peer.settle("NACK\ntransaction:t", &order).await;
+    peer.exchange("ACK\ntransaction:t\nid:unknown", "").await.expect("ERROR", "not awaiting");
+    peer.exchange("COMMIT\ntransaction:t", "").await.expect("ERROR", "rolled back");
+
+    server.clock.advance(Duration::from_secs(1));
+    let order = peer.message("order").await;
+    peer.request("BEGIN\ntransaction:t").await;
+    peer.settle("ACK\ntransaction:t", &order).await;
+    for (name, id) in [("id", order.header("ack")), ("message-id", order.header("message-id"))] {
+        peer.exchange(&format!("ACK\ntransaction:t\n{name}:{id}"), "").await.expect("ERROR", "not awaiting");
+    }
+    peer.request("COMMIT\ntransaction:t").await;
+    assert_eq!(server.stats("in").pending, 0);
+}
+
+#[tokio::test]
 async fn connection_ends_if_a_frame_has_no_recognisable_end() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp(server.url()).await;

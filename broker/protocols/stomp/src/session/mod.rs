@@ -17,7 +17,7 @@ use corriere_net::mapping::excerpt;
 use corriere_net::{Inbound, Network, Upstream};
 
 use self::destinations::Destinations;
-use self::subscription::{Delivery, Mode};
+use self::subscription::{Delivery, Mode, has_message_id, parse_ack_header};
 use self::subscriptions::Subscriptions;
 use crate::codec::{Encoder, Frame, Version};
 use crate::error::{Error, Result};
@@ -42,6 +42,18 @@ struct Transaction {
     settlements: Vec<Settlement>,
     /// Why a part of the transaction was refused. It then cannot commit.
     failure: Option<String>,
+}
+
+impl Transaction {
+    /// Returns whether the transaction already settles the delivery whose `ack` or `message-id` header is `id`.
+    fn settles(&self, id: &str) -> bool {
+        let (delivery, is_match) = (parse_ack_header(id), has_message_id(id));
+        self.settlements.iter().any(|settlement| {
+            settlement.deliveries.iter().any(|(number, header)| {
+                delivery == Some((settlement.subscription, *number)) || header.as_ref().is_some_and(&is_match)
+            })
+        })
+    }
 }
 
 /// An `ACK` or `NACK` in an open transaction.
@@ -121,24 +133,29 @@ impl Session {
 
     /// Keeps the transaction of a refused frame from committing, if it would otherwise be incomplete.
     pub(crate) fn fail_transaction(&mut self, frame: &Frame<'_>, error: &Error) {
+        let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) else { return };
         let is_missed = match frame.command {
             "SEND" => true,
-            // A repeated acknowledgement is harmless, but the message of a closed subscription has been requeued.
-            "ACK" | "NACK" => self.subscriptions.has_closed_any(),
+            // A repetition is harmless, and so is a cumulative acknowledgement that comes out of order.
+            "ACK" | "NACK" => {
+                !frame.get("id").or(frame.get("message-id")).is_some_and(|id| transaction.settles(id))
+            }
             _ => false,
         };
-        if is_missed && let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) {
+        if is_missed {
             transaction.failure.get_or_insert_with(|| excerpt(&error.message));
         }
     }
 
-    /// Returns the deliveries that have had an `ACK` in the transaction of `frame`.
-    pub(crate) fn acknowledged_in_transaction(&self, frame: &Frame<'_>) -> Vec<(SubscriptionId, u64)> {
+    /// Returns the deliveries that stay unsettled if the transaction of `frame` fails to commit.
+    pub(crate) fn deliveries_at_stake(&self, frame: &Frame<'_>) -> Vec<(SubscriptionId, u64)> {
         let Some(transaction) = frame.get("transaction").and_then(|name| self.transactions.get(name)) else {
             return Vec::new();
         };
-        let acks = transaction.settlements.iter().filter(|it| it.nack.is_none());
-        acks.flat_map(|ack| ack.deliveries.iter().map(|(number, _)| (ack.subscription, *number))).collect()
+        // A `NACK` precedes the commit, unless that is known to fail.
+        let undone =
+            transaction.settlements.iter().filter(|it| it.nack.is_none() || transaction.failure.is_some());
+        undone.flat_map(|it| it.deliveries.iter().map(|(number, _)| (it.subscription, *number))).collect()
     }
 
     /// Redelivers the messages of a failed commit. The client regards them as settled, so they would stall.
@@ -214,7 +231,9 @@ impl Session {
                 continue;
             }
             subscription.forget(&deliveries);
-            if let Some(kind) = nack {
+            if let Some(kind) = nack
+                && failure.is_none()
+            {
                 nacks.extend(subscription.settle(&deliveries, &kind, None));
             }
         }

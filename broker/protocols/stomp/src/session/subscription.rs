@@ -30,6 +30,22 @@ pub(super) enum HeaderId {
     Preserved(Arc<str>),
 }
 
+/// Returns a test of whether a `message-id` header is `text`.
+pub(super) fn has_message_id(text: &str) -> impl Fn(&HeaderId) -> bool {
+    let parts =
+        text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse::<u64>().ok()?)));
+    move |id: &HeaderId| match id {
+        HeaderId::Send(id) => parts == Some((&*id.producer, id.sequence)),
+        HeaderId::Preserved(id) => **id == *text,
+    }
+}
+
+/// Returns the subscription and the delivery number in the value of an `ack` header.
+pub(super) fn parse_ack_header(text: &str) -> Option<(SubscriptionId, u64)> {
+    let (subscription, number) = text.split_once('-')?;
+    Some((SubscriptionId(subscription.parse().ok()?), number.parse().ok()?))
+}
+
 #[derive(Debug)]
 pub(super) struct Subscription {
     pub(super) id: SubscriptionId,
@@ -134,13 +150,8 @@ impl Subscription {
 
     /// Returns the number of the oldest unacknowledged delivery whose `message-id` header is `text`.
     pub(super) fn find(&self, text: &str) -> Option<u64> {
-        let parts =
-            text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
-        let is_match = |id: &HeaderId| match id {
-            HeaderId::Send(id) => parts == Some((&*id.producer, id.sequence)),
-            HeaderId::Preserved(id) => **id == *text,
-        };
-        self.unacked.iter().find(|(_, id)| id.as_ref().is_some_and(is_match)).map(|(number, _)| *number)
+        let is_match = has_message_id(text);
+        self.unacked.iter().find(|(_, id)| id.as_ref().is_some_and(&is_match)).map(|(number, _)| *number)
     }
 
     /// Removes the deliveries that an `ACK` or `NACK` for delivery `number` covers. Returns `None` if that

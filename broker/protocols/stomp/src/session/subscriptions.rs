@@ -10,7 +10,7 @@ use corriere_net::mapping::excerpt;
 use corriere_net::{Inbound, Upstream};
 
 use super::destinations::Destinations;
-use super::subscription::{Delivery, Mode, Subscription};
+use super::subscription::{Delivery, Mode, Subscription, parse_ack_header};
 use super::{limit, subscribe};
 use crate::codec::{Encoder, Frame, Version};
 use crate::error::{Error, Result};
@@ -92,10 +92,6 @@ impl Subscriptions {
         self.open.values().any(Subscription::has_unacked)
     }
 
-    pub(super) fn has_closed_any(&self) -> bool {
-        self.has_closed_any
-    }
-
     /// Returns whether an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
     pub(super) fn has_closed(&self, frame: &Frame<'_>) -> bool {
         // The names of closed subscriptions are not kept, so any unknown name or message counts once there is one.
@@ -129,10 +125,8 @@ impl Subscriptions {
     /// message's `ack` header or its message id, because clients confuse the two. If `name` is given, a
     /// message id is looked up only in the subscription with that name.
     fn locate(&self, id: &str, name: Option<&str>) -> Option<(SubscriptionId, u64)> {
-        if let Some((subscription, number)) = id.split_once('-')
-            && let (Ok(subscription), Ok(number)) = (subscription.parse(), number.parse())
-        {
-            return Some((SubscriptionId(subscription), number));
+        if let Some(delivery) = parse_ack_header(id) {
+            return Some(delivery);
         }
         let mut candidates = match name {
             Some(name) => self.by_name.get(name).map(|id| self.open.range(id..=id))?,
