@@ -20,8 +20,8 @@ use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
-    /// The file to write the export to, or `-` for standard output. An export that lacks damaged messages replaces no
-    /// file, and goes to `FILE.partial-N` instead.
+    /// The file to write the export to, or `-` for standard output. An export that lacks damaged messages goes to
+    /// `FILE.partial-N` instead.
     file: PathBuf,
     /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
     #[arg(long)]
@@ -88,22 +88,23 @@ fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<(Contents,
     io::copy(&mut progress("Exporting", None).wrap_read(export), &mut temporary)?;
     let contents = verify(temporary.as_file())?;
     temporary.as_file().sync_all()?;
-    let path = if contents.unreadable.is_empty() { path.to_owned() } else { unused_name(path) };
+    let path = if contents.unreadable.is_empty() { path.to_owned() } else { partial_name(path) };
     temporary.persist(&path)?;
     Disk.sync_directory(directory)?;
     Ok((contents, path))
 }
 
-/// Returns the first of `path`, `path.partial-1` and so on that does not exist.
-fn unused_name(path: &Path) -> PathBuf {
-    let (mut name, mut number) = (path.to_owned(), 0);
-    while name.exists() {
+/// Returns the first of `path.partial-1`, `path.partial-2` and so on that does not exist.
+fn partial_name(path: &Path) -> PathBuf {
+    let mut number = 1;
+    loop {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".partial-{number}"));
+        if !Path::new(&name).exists() {
+            return name.into();
+        }
         number += 1;
-        let mut text = path.as_os_str().to_owned();
-        text.push(format!(".partial-{number}"));
-        name = text.into();
     }
-    name
 }
 
 #[derive(Debug, clap::Args)]
@@ -119,7 +120,9 @@ impl Import {
         let failure = || format!("cannot import {}", self.file.display());
         let mut file = open_seekable(&self.file).with_context(failure)?;
         // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
-        verify(&file).with_context(failure)?;
+        for (source, count) in verify(&file).with_context(failure)?.unreadable {
+            terminal.warn(&format!("the export lacks {count} unreadable message(s) of {source}"));
+        }
         file.rewind()?;
         let api = self.endpoint.client()?;
         // A rejected upload would appear as a broken pipe, so check the credentials with a small request.

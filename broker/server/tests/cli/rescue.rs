@@ -62,7 +62,8 @@ fn rescue_tools_keep_everything_but_the_damaged_message() {
     assert_others_remain(&server);
     server.run("backup new.backup", 0);
     server.run("purge orders --yes", 0);
-    assert!(server.run("import rescue.jsonl", 0).contains("Imported 2 message(s)"));
+    let imported = server.run("import rescue.jsonl.partial-1", 0);
+    assert!(imported.contains("Imported 2 message(s)") && imported.contains("lacks 1"), "{imported}");
     server.terminate();
 
     damage(&root.join("good.backup"), "second");
