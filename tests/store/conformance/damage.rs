@@ -399,6 +399,29 @@ fn damage_in_the_last_write_before_a_clean_stop_is_not_taken_for_a_torn_write() 
 }
 
 #[test]
+fn sector_that_the_disk_cannot_read_costs_only_the_messages_in_its_block() {
+    let original = filled(false);
+    let expected = Contents::after_start(&original, STORE).unwrap();
+    let files = original.paths();
+    let file = files.iter().rfind(|file| file.to_string_lossy().ends_with("000.journal")).unwrap();
+    let contents = original.contents(file);
+    let body = contents.windows(11).position(|it| it == b"message 110").unwrap();
+    for (file, offset, costs_messages) in [
+        (file.clone(), body, true),
+        (file.clone(), contents.len() - 1, false),
+        (Path::new(STORE).join("attempts"), 0, false),
+    ] {
+        let disk = copy(&original);
+        disk.make_unreadable(&file, offset as u64);
+        let report = inspect::repair(&shared(&disk), STORE.as_ref(), COPY.as_ref()).unwrap();
+        assert!(report.lost.iter().any(|it| it.file == file), "{report:?}");
+        let missing = expected.missing_from(&Contents::after_start(&disk, COPY).unwrap());
+        assert_eq!(missing.contains(&110), costs_messages, "{report:?}");
+        assert!(missing.iter().all(|id| costs_messages && (100..=141).contains(id)), "{missing:?}");
+    }
+}
+
+#[test]
 fn damaged_length_of_a_record_does_not_hide_the_next_ones() {
     let original = filled(false);
     let expected = Contents::after_start(&original, STORE).unwrap();

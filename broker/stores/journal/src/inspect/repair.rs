@@ -77,11 +77,18 @@ pub fn repair(
     }
     drop_unowned_retained(&mut snapshot, &view, &mut report);
     target.write(&view, snapshot, &mut report)?;
-    if let Some(finding) = verify_messages(files, dest)?.findings.first() {
-        let error = io::Error::other(format!("the copy is damaged too; repair to another disk: {finding}"));
-        return Err(OpenError::io(dest)(error).into());
+    if let Err(error) = verify_copy(files, dest) {
+        mark_unfinished(&**files, &Directory::new(dest), directory).map_err(OpenError::io(dest))?;
+        return Err(error);
     }
     Ok(report)
+}
+
+fn verify_copy(files: &Arc<dyn FileSystem>, dest: &Path) -> Result<(), InspectError> {
+    let verified = verify_messages(files, dest)?;
+    let Some(finding) = verified.findings.first() else { return Ok(()) };
+    let error = io::Error::other(format!("the copy is damaged too: {finding}"));
+    Err(OpenError::io(dest)(error).into())
 }
 
 /// Reads as much of the checkpoint as possible.
@@ -210,7 +217,10 @@ impl Salvage {
         if !self.has_gaps {
             self.index.drop_open();
         }
-        view.apply_attempts(&mut self.index)?;
+        if let Err(error) = view.apply_attempts(&mut self.index) {
+            let description = format!("the last delivery attempts are not counted: {error}");
+            report.lost.push(Finding { file: view.directory.attempts(), offset: None, description });
+        }
         let file = view.directory.journal();
         let note = |name: &SubscriptionName| {
             let description = format!(
@@ -253,7 +263,9 @@ fn expand_pages(
     for (key, summary) in pages {
         match index.dissolve(&[key]) {
             Ok(()) => {}
-            Err(StoreError::Corrupt { .. }) => corrupt.push(CorruptPage::new(key, summary)),
+            Err(StoreError::Corrupt { .. } | StoreError::Io(_)) => {
+                corrupt.push(CorruptPage::new(key, summary))
+            }
             Err(error) => {
                 return Err(OpenError::io(&view.directory.journal())(io::Error::other(error)).into());
             }

@@ -66,14 +66,14 @@ pub(super) fn walk(
     from: WalkStart,
     mut visit: impl FnMut(Piece),
 ) -> Result<u64, ScanError> {
-    let mut walk = Walk::prepare(segments, from)?;
+    let mut walk = Walk::prepare(segments, from, &mut visit)?;
     let mut reached = from.lsn;
     // Buffers a multi-batch submission until it is complete.
     let mut submission = Vec::new();
     'segments: for segment in segments.live().into_iter().filter(|segment| segment.end() > from.lsn) {
         let mut lsn = segment.base.max(from.lsn);
         let end = segment.end();
-        let mut buffer = ReadBuffer::open(segments, segment)?;
+        let mut buffer = ReadBuffer::open_tolerant(segments, segment)?;
         while lsn < end {
             let batch = match buffer.probe(lsn)? {
                 BatchProbe::Valid(batch) if !walk.is_stale(&batch) => batch,
@@ -121,13 +121,17 @@ struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     /// Creates a `Walk` by scanning all batch headers. The scan finds the highest durable LSN, and the LSN
-    /// ranges that the journal writer skipped between batches.
-    fn prepare(segments: &'a Segments, from: WalkStart) -> Result<Self, ScanError> {
+    /// ranges that the journal writer skipped between batches. It reports the blocks that the disk cannot read.
+    fn prepare(
+        segments: &'a Segments,
+        from: WalkStart,
+        visit: &mut impl FnMut(Piece),
+    ) -> Result<Self, ScanError> {
         let mut walk = Self { segments, durable: from.durable, gaps: Vec::new(), epoch: from.epoch };
         for segment in segments.live().into_iter().filter(|segment| segment.end() > from.lsn) {
             let mut lsn = segment.base.max(from.lsn);
             let end = segment.end();
-            let mut buffer = ReadBuffer::open(segments, segment)?;
+            let mut buffer = ReadBuffer::open_tolerant(segments, segment)?;
             while lsn < end {
                 if let BatchProbe::Valid(batch) = buffer.probe(lsn)? {
                     walk.durable = walk.durable.max(batch.known_durable());
@@ -139,6 +143,16 @@ impl<'a> Walk<'a> {
                 } else {
                     lsn.0 += SECTOR_BYTES;
                 }
+            }
+            for offset in buffer.bad_blocks() {
+                visit(Piece::Corrupt(CorruptRange {
+                    file: buffer.segment.path.clone(),
+                    offset,
+                    bytes: ReadBuffer::BLOCK_BYTES,
+                    reason: "the disk cannot read it",
+                    entries: Vec::new(),
+                    lost: Vec::new(),
+                }));
             }
         }
         Ok(walk)
@@ -213,7 +227,7 @@ impl<'a> Walk<'a> {
         end: Lsn,
         may_be_unused: bool,
     ) -> Result<Option<CorruptRange>, ScanError> {
-        let mut buffer = ReadBuffer::open(self.segments, segment)?;
+        let mut buffer = ReadBuffer::open_tolerant(self.segments, segment)?;
         let probe = buffer.probe(begin)?;
         let (file, offset) = buffer.location(begin);
         let bytes = buffer.bytes(begin, end.0 - begin.0)?;

@@ -1,5 +1,6 @@
 //! Buffered reading of segments.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -20,15 +21,28 @@ pub(crate) struct ReadBuffer {
     /// The buffered bytes, beginning at file offset `start`.
     bytes: Vec<u8>,
     start: u64,
+    /// The offsets of the blocks that the disk could not read, or `None` if such a block is an error.
+    bad_blocks: Option<BTreeSet<u64>>,
 }
 
 impl ReadBuffer {
     const READ_AHEAD_BYTES: u64 = 1024 * 1024;
+    pub(crate) const BLOCK_BYTES: u64 = 4_096;
 
     pub(crate) fn open(segments: &Segments, segment: Segment) -> Result<Self, ScanError> {
         let opened = segments.file(segment.base);
         let file = opened.map_err(|error| ScanError::Io { path: segment.path.clone(), error })?;
-        Ok(Self { segment, file, bytes: Vec::new(), start: 0 })
+        Ok(Self { segment, file, bytes: Vec::new(), start: 0, bad_blocks: None })
+    }
+
+    /// Like [`Self::open`], but reads zeros in place of the blocks that the disk cannot read.
+    pub(crate) fn open_tolerant(segments: &Segments, segment: Segment) -> Result<Self, ScanError> {
+        Ok(Self { bad_blocks: Some(BTreeSet::new()), ..Self::open(segments, segment)? })
+    }
+
+    /// Returns the offsets of the blocks that were replaced with zeros.
+    pub(crate) fn bad_blocks(&self) -> impl Iterator<Item = u64> {
+        self.bad_blocks.iter().flatten().copied()
     }
 
     /// Checks whether a valid batch starts at `lsn`.
@@ -82,10 +96,29 @@ impl ReadBuffer {
                 length.max(Self::READ_AHEAD_BYTES).min(self.segment.length.saturating_sub(offset));
             self.bytes.resize(read_length as usize, 0);
             self.start = offset;
-            let read = self.file.read_exact_at(&mut self.bytes, offset);
-            read.map_err(|error| ScanError::Io { path: self.segment.path.clone(), error })?;
+            self.fill()?;
         }
         let from = (offset - self.start) as usize;
         Ok(&self.bytes[from..from + length as usize])
+    }
+
+    fn fill(&mut self) -> Result<(), ScanError> {
+        let Err(error) = self.file.read_exact_at(&mut self.bytes, self.start) else { return Ok(()) };
+        let Some(bad_blocks) = &mut self.bad_blocks else {
+            return Err(ScanError::Io { path: self.segment.path.clone(), error });
+        };
+        let (mut offset, end) = (self.start, self.start + self.bytes.len() as u64);
+        while offset < end {
+            let block = offset - offset % Self::BLOCK_BYTES;
+            let next = end.min(block + Self::BLOCK_BYTES);
+            let part = &mut self.bytes[(offset - self.start) as usize..(next - self.start) as usize];
+            // A failing disk takes seconds for each attempt.
+            if bad_blocks.contains(&block) || self.file.read_exact_at(part, offset).is_err() {
+                part.fill(0);
+                bad_blocks.insert(block);
+            }
+            offset = next;
+        }
+        Ok(())
     }
 }

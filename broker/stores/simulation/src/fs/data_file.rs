@@ -40,6 +40,10 @@ impl DataFile for SimFile {
         state.faults.admit(Operation::Read, || {
             format!("read {} bytes of {} at {offset}", buffer.len(), self.path.display())
         })?;
+        let range = offset..offset.saturating_add(buffer.len() as u64);
+        if state.bad_sectors.iter().any(|(path, bad)| *path == self.path && range.contains(bad)) {
+            return Err(io::Error::other("bad sector"));
+        }
         if self.node.lock().read(buffer, offset) {
             return Ok(());
         }

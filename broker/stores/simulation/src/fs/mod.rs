@@ -58,6 +58,8 @@ struct State {
     devices: BTreeSet<PathBuf>,
     /// Read-only directories.
     read_only: BTreeSet<PathBuf>,
+    /// The files and offsets that cannot be read.
+    bad_sectors: Vec<(PathBuf, u64)>,
     faults: Faults,
 }
 
@@ -165,6 +167,11 @@ impl SimFileSystem {
         let mut contents = node.lock();
         assert!(offset < contents.length(), "{}: offset {offset} is out of range", path.as_ref().display());
         contents.flip(offset, bit);
+    }
+
+    /// Makes every read that includes the byte at `offset` fail, until the next crash.
+    pub fn make_unreadable(&self, path: impl AsRef<Path>, offset: u64) {
+        self.state().bad_sectors.push((path.as_ref().to_owned(), offset));
     }
 
     /// Durably truncates or extends a file.
