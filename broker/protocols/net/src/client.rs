@@ -252,7 +252,6 @@ impl Client {
             let login = self.verify(options).await?;
             self.log_in(&login.principal);
             self.is_authenticated.store(true, Ordering::Relaxed);
-            self.stranger.log_in();
             return Ok(Identity::new(login));
         }
         self.stranger.log_in();
@@ -266,7 +265,10 @@ impl Client {
         }
         let (user, password) =
             (options.user.as_deref(), options.password.as_ref().map(|password| &*password.0));
-        Ok(self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?)
+        let _verifying = self.stranger.begin_verification().await;
+        let login = self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?;
+        self.stranger.log_in();
+        Ok(login)
     }
 
     /// Starts a task that evicts the client when its login lapses. The task ends with `registration`.

@@ -73,10 +73,18 @@ impl Admission {
         tokio::select! {
             biased;
             () = self.stranger.logged_in() => {}
-            () = self.stranger.displaced() => return,
+            () = self.stranger.displaced() => {}
         }
-        self.tickets = Vec::new();
-        pending::<()>().await;
+        // Cancelling a verification would count as a wrong password. Another connection makes way meanwhile.
+        if self.stranger.is_being_verified() {
+            self.tickets.clear();
+            // The box keeps this state out of every connection's task.
+            Box::pin(self.stranger.verification_ended()).await;
+        }
+        if self.stranger.has_logged_in() {
+            self.tickets = Vec::new();
+            pending::<()>().await;
+        }
     }
 }
 
@@ -105,7 +113,7 @@ impl Drop for Ticket {
 #[derive(Debug)]
 struct Newcomer {
     stranger: Arc<Stranger>,
-    /// Completes when the connection has closed or logged in.
+    /// Completes when the connection has closed, or has turned out to be logging in.
     left: oneshot::Receiver<()>,
 }
 

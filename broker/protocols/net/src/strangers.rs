@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLock};
 
 /// The input beyond which a login is large.
 const SMALL_LOGIN_BYTES: usize = 4_096;
@@ -28,6 +28,8 @@ pub(crate) struct Stranger {
     all: Arc<Strangers>,
     read_bytes: AtomicUsize,
     has_logged_in: AtomicBool,
+    /// Held for reading while credentials are verified.
+    verification: RwLock<()>,
     login: Notify,
     displacement: Notify,
 }
@@ -38,6 +40,7 @@ impl Stranger {
             all: Arc::clone(all),
             read_bytes: AtomicUsize::new(0),
             has_logged_in: AtomicBool::new(false),
+            verification: RwLock::new(()),
             login: Notify::new(),
             displacement: Notify::new(),
         })
@@ -52,7 +55,21 @@ impl Stranger {
         self.login.notified().await;
     }
 
-    fn has_logged_in(&self) -> bool {
+    /// Defers a displacement until the result is dropped.
+    #[cfg(feature = "security")]
+    pub(crate) async fn begin_verification(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
+        self.verification.read().await
+    }
+
+    pub(crate) fn is_being_verified(&self) -> bool {
+        self.verification.try_write().is_err()
+    }
+
+    pub(crate) async fn verification_ended(&self) {
+        drop(self.verification.write().await);
+    }
+
+    pub(crate) fn has_logged_in(&self) -> bool {
         self.has_logged_in.load(Ordering::Relaxed)
     }
 
