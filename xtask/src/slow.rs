@@ -74,6 +74,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "topic_message_that_is_repeated_to_activemq_keeps_its_original_id",
     "typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_flagged_duplicate",
     "virtual_topic_message_reaches_each_consumer_on_activemq_once",
+    // Rarer repairs of a member.
+    "member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed",
+    "members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read",
+    "snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely",
     // Takeovers.
     "real_cluster_keeps_its_guarantees_despite_faults",
     "rust_and_java_clients_lose_nothing_when_the_leader_is_wiped_paused_or_terminated",

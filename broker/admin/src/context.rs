@@ -204,8 +204,12 @@ impl Caller {
         if status.scrub.as_ref().is_some_and(|it| it.damage.is_some()) {
             problems.push("the store is damaged; see the broker's log".to_owned());
         }
-        for member in self.members().iter().filter(|it| !it.is_up) {
-            problems.push(format!("member `{}` of the cluster does not respond", member.name));
+        for member in self.members() {
+            if !member.is_up {
+                problems.push(format!("member `{}` of the cluster does not respond", member.name));
+            } else if member.is_damaged {
+                problems.push(format!("member `{}` of the cluster is damaged", member.name));
+            }
         }
         problems
     }

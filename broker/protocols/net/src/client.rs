@@ -266,7 +266,8 @@ impl Client {
         let (user, password) =
             (options.user.as_deref(), options.password.as_ref().map(|password| &*password.0));
         let _verifying = self.stranger.begin_verification().await;
-        let login = self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?;
+        let login =
+            self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?;
         self.stranger.log_in();
         Ok(login)
     }

@@ -190,8 +190,12 @@ impl Checkpoint {
     fn write_unwritten(&mut self) -> io::Result<()> {
         let Some((last, position)) = self.unwritten.last() else { return Ok(()) };
         let database = take_or_reopen(&mut self.database, &self.extent)?;
-        tables::write(&database, &self.unwritten, last.counters, *position).map_err(io_error)?;
-        self.database = Some(database);
+        // redb panics on some damage to its own structure.
+        let written = catch_panic_sync(|| {
+            tables::write(&database, &self.unwritten, last.counters, *position).map(|()| database)
+        });
+        let written = written.map_err(|panic| io::Error::new(io::ErrorKind::InvalidData, panic))?;
+        self.database = Some(written.map_err(io_error)?);
         self.unwritten.clear();
         Ok(())
     }

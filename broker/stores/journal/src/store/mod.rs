@@ -597,7 +597,11 @@ impl Core {
         if is_full(error) || is_out_of_handles(error) {
             return StoreError::Full { reason: message.into() };
         }
-        let error = StoreError::Io(message);
+        let error = if error.kind() == io::ErrorKind::InvalidData {
+            StoreError::Corrupt { location: path.display().to_string(), reason: error.to_string() }
+        } else {
+            StoreError::Io(message)
+        };
         self.status.fail(&error);
         error
     }

@@ -105,7 +105,7 @@ pub(super) async fn set_files_aside(
     context.findings.lock().own.damage = None;
     tracing::error!(
         "moved the damaged files to {}, and copying the leader's data; those files may hold confirmed messages that \
-         the cluster lacks, so inspect them with `corriere store` before you delete them",
+         the cluster lacks, so inspect them with `corriere store` before you or the next repair delete them",
         target.display()
     );
     Ok(())

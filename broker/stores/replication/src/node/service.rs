@@ -223,6 +223,9 @@ impl Caller {
             RaftRequest::TransferLeader(request) => {
                 self.reply(raft.handle_transfer_leader(request).await).await
             }
+            RaftRequest::OfferSnapshot(_) if machine.breakage().is_some() => {
+                self.reply(Err::<(), _>("the member must set its damaged files aside first")).await
+            }
             RaftRequest::OfferSnapshot(bytes) => {
                 let checked = async { machine.receive().await?.check_space(bytes).await }.await;
                 self.reply(checked.map_err(|error| log_failed_snapshot(context, &error))).await

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use corriere_journal::replica::{REPLICATION_DIRECTORY, store_directories};
-use corriere_store::fs::{FileSystem, OpenMode};
+use corriere_store::fs::{FileSystem, LockError, OpenMode};
 
 use crate::Error;
 
@@ -108,8 +108,12 @@ fn journal_directories(files: &dyn FileSystem, target: &Path) -> io::Result<Vec<
     Ok(found)
 }
 
-/// Deletes what [`set_aside`] has moved to `target`. The reason goes last, so that the next repair can finish the work.
+/// Deletes what [`set_aside`] has moved to `target`, unless `corriere store` is reading it. The reason goes last, so
+/// that the next repair can finish the work.
 fn delete(files: &dyn FileSystem, target: &Path) -> io::Result<()> {
+    if let Err(error @ LockError::Held { .. }) = files.lock_read_only(&target.join("lock")) {
+        return Err(io::Error::other(error));
+    }
     for directory in journal_directories(files, target)?.iter().rev() {
         for file in files.list(directory)? {
             files.remove(&directory.join(file.name))?;

@@ -54,7 +54,7 @@ pub(super) struct Header {
 }
 
 impl State {
-    /// Reads the state, and every message. Also describes the first corrupt message, if there is one.
+    /// Reads the state, and every message. Also describes the first unreadable message, if there is one.
     pub(super) async fn verify(
         journal: &JournalStore,
         directory: &Path,
@@ -62,7 +62,7 @@ impl State {
         let contents = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
         let damage = match journal::read_all(journal, &contents, |_, _| {}).await {
             Ok(()) => None,
-            Err(error @ StoreError::Corrupt { .. }) => Some(error.to_string()),
+            Err(error @ (StoreError::Corrupt { .. } | StoreError::Io(_))) => Some(error.to_string()),
             Err(error) => return Err(Error::io(error)),
         };
         let state = Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))?;

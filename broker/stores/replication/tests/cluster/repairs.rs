@@ -59,23 +59,35 @@ fn numbered(number: u64) -> Id {
     Id { producer: 7, number }
 }
 
+/// Sends `messages` to each of the `queues`, in one transaction.
+fn send_all(cluster: &Cluster, queues: &[String], messages: &[Message]) {
+    RUNTIME.block_on(Box::pin(async {
+        let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Transacted).await;
+        // A takeover rolls the transaction back.
+        loop {
+            for name in queues {
+                let queue = Destination::queue(name).unwrap();
+                for message in messages {
+                    session.send(&queue, message, &SendOptions::default()).await.unwrap();
+                }
+            }
+            if session.commit().await.is_ok() {
+                break;
+            }
+        }
+        _ = session.connection().close().await;
+    }));
+}
+
 /// Returns a settled cluster that never scrubs, and its leader, which has to read `count` [`numbered`] messages in the
 /// queue `backlog` from its disk.
 fn with_backlog(name: &str, count: u64) -> (Cluster, usize) {
     let mut cluster = Cluster::new(name, 3);
     (cluster.journal.scrub_interval, cluster.journal.cleanup_interval) = (NEVER, NEVER);
     cluster.start_all();
-    RUNTIME.block_on(Box::pin(async {
-        let session = open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Auto).await;
-        let queue = Destination::queue("backlog").unwrap();
-        for number in 1..=count {
-            session
-                .send(&queue, &Message::from_text(body(numbered(number))), &SendOptions::default())
-                .await
-                .unwrap();
-        }
-        _ = session.connection().close().await;
-    }));
+    cluster.settle();
+    let messages: Vec<_> = (1..=count).map(|number| Message::from_text(body(numbered(number)))).collect();
+    send_all(&cluster, &["backlog".to_owned()], &messages);
     let leader = (cluster.settle() + 1) % 3;
     transfer(&cluster, leader);
     let leader = cluster.settle();
@@ -119,13 +131,18 @@ fn leader_that_cannot_read_a_message_hands_over_and_keeps_voting() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask soak --only-slow`"]
 fn member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed() {
     for (name, distance) in [("paged-leader", 0), ("paged-follower", 1)] {
         let (mut cluster, leader) = with_backlog(name, PAGED_BACKLOG);
         let victim = (leader + distance) % 3;
+        // This many records make the members page their indexes out. These queues are too short for a page.
+        let fillers: Vec<_> = (0..70).map(|number| format!("filler.{number}")).collect();
+        send_all(&cluster, &fillers, &vec![Message::from_text("x"); 60]);
+        cluster.settle();
         cluster.stop((leader + 2) % 3);
         wait_until("a page is written", || cluster.directory(victim).corrupt("journal", INDEX_PAGE));
-        expect_backlog(&cluster, &Vec::from_iter(1..=PAGED_BACKLOG));
+        expect_backlog(&cluster, &[1, 2, 3, 4, 5]);
         // Each of these makes the members write a checkpoint, which a damaged index prevents.
         for _ in 0..5 {
             confirm(send_bulk(&cluster.broker_urls(), 40_000));
@@ -150,6 +167,7 @@ fn member_that_starts_with_a_damaged_message_votes_while_another_is_down() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask soak --only-slow`"]
 fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read() {
     let (mut cluster, leader) = with_backlog("hopeless", 5);
     let follower = (leader + 1) % 3;
@@ -167,7 +185,9 @@ fn members_without_an_intact_copy_keep_their_files_and_serve_what_they_can_read(
     // The runbook's steps.
     transfer(&cluster, follower);
     expect_backlog(&cluster, &[3]);
-    cluster.settle();
+    confirm(send_bulk(&cluster.broker_urls(), 1));
+    let applied = cluster.status(follower).applied;
+    wait_until("all have removed the message", || (0..3).all(|it| cluster.status(it).applied >= applied));
     cluster.stop(leader);
     cluster.start(leader);
     repair_reason(&cluster, follower);
@@ -208,6 +228,7 @@ fn each_repair_replaces_the_files_of_the_previous_one() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo xtask soak --only-slow`"]
 fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
     let (mut cluster, leader) = with_backlog("cramped", 5);
     let victim = (leader + 1) % 3;
