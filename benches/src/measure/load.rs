@@ -61,7 +61,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .arg(format!("--warm-up={}", shape.warm_up))
         .arg(format!("--producers={}", shape.producers))
         .arg(format!("--payload={}", shape.payload))
-        .arg(format!("--batch={}", shape.batch))
+        .args((shape.batch > 1).then(|| format!("--batch={}", shape.batch)))
         .arg(format!("--window={}", shape.window))
         .args(shape.json.then_some("--json"))
         .args(pipeline.map(|pipeline| format!("--pipeline={}", pipeline.get_name())))
