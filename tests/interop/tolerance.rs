@@ -4,13 +4,15 @@
 //! lists. `CORRIERE_SEED` sets the random seed.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::time::SystemTime;
 
 use corriere::broker::BrokerAccess;
 use corriere_tests::application_helpers::start_application;
+use corriere_tests::java;
 use corriere_tests::random::env_u64;
 
-use crate::java::run;
+use crate::external::output_of;
 
 const COMPATIBILITY_PAGE: &str = include_str!("../../docs/activemq-compatibility.md");
 
@@ -30,7 +32,10 @@ async fn compare(default_seed: u64, rounds: u32) {
     let app = start_application(&config).await;
     let [openwire, stomp] = app.listen_urls().try_into().unwrap();
     let arguments = [openwire, stomp, seed.cast_signed().to_string(), rounds.to_string()];
-    let output = run("Tolerance", &arguments.each_ref().map(String::as_str)).await.expect_success();
+    // The run is too short for the optimising compiler to earn its CPU time.
+    let mut command = Command::new("java");
+    command.arg("-XX:TieredStopAtLevel=1").args(java::command("Tolerance", &arguments).get_args());
+    let output = output_of(&command);
     assert!(!output.contains("unexpected "), "{output}");
     let found: BTreeSet<_> = output.lines().filter_map(|line| line.strip_prefix("listed ")).collect();
     assert_eq!(found, documented_differences());

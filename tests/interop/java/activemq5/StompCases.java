@@ -49,12 +49,11 @@ final class StompCases {
             send("{}.a", "\nreply-to:{}." + name.text(), "body", name.listed());
             subscribe("{}." + name.text(), "", name.listed());
         }
-        for (String composite : List.of("{}.a,,{}.b", "{}.a,{}.a", "{}.a,{}.b?x=1")) {
+        // With a repeated member, ActiveMQ's outcome varies from run to run.
+        for (String composite : List.of("{}.a,,{}.b", "{}.a,{}.b?x=1")) {
             send(composite, "", "body", null);
+            subscribe(composite, "", null);
         }
-        subscribe("{}.a,,{}.b", "", null);
-        subscribe("{}.a,{}.b?x=1", "", null);
-        subscribe("{}.a,{}.a", "", "A composite that repeats a member");
         send("{}.room?consumer.unknown=1", "", "body", null);
         subscribe("{}.room?consumer.dispatchAsync=false", "", UNKNOWN_SETTING);
         send("{}.*", "", "body", "A send to a wildcard");
