@@ -23,7 +23,6 @@ use crate::measure::rabbitmq::fixture::free_port;
 use crate::measure::shared::unused_name;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
-const BACKLOG_MESSAGES: u32 = 200_000;
 const HANDLER_TIME: Duration = Duration::from_millis(10);
 const MESSAGES_PER_WORKER: u32 = 300;
 
@@ -117,16 +116,16 @@ impl Producer for Sender {
     }
 }
 
-pub(super) async fn measure_backlog(url: Option<String>, directory: &Path) -> Result<Value> {
+pub(super) async fn measure_backlog(url: Option<String>, messages: u32, directory: &Path) -> Result<Value> {
     let mut own_node = None;
     let url = url.unwrap_or_else(|| own_node.insert(start(directory)).url());
     if own_node.is_some() {
-        drain_by_hand(&url, "warm-up", BACKLOG_MESSAGES / 4).await?;
+        drain_by_hand(&url, "warm-up", messages / 4).await?;
     }
     let topic = unused_name("listener");
-    let backlog = Backlog::fill(&url, topic, BACKLOG_MESSAGES, false).await?;
+    let backlog = Backlog::fill(&url, topic, messages, false).await?;
     let listener = backlog.drain(backlog.listener(topic)).await?;
-    let by_hand = drain_by_hand(&url, unused_name("loop"), BACKLOG_MESSAGES).await?;
+    let by_hand = drain_by_hand(&url, unused_name("loop"), messages).await?;
     Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
 }
 

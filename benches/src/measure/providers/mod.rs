@@ -22,13 +22,18 @@ pub(crate) enum Scenario {
         /// URL of a node that is already running and warm.
         #[arg(long)]
         url: Option<String>,
+        #[arg(long, default_value_t = 200_000)]
+        messages: u32,
     },
     /// Measure 64 workers and 1 worker on one Kafka partition, with 1,000 keys and a 10 ms handler.
     KafkaKeys,
     /// Measure a template and a listener on NATS, and an `async-nats` loop.
     Nats(Load),
     /// Measure how fast a listener and an `async-nats` loop drain a stream.
-    NatsBacklog,
+    NatsBacklog {
+        #[arg(long, default_value_t = 50_000)]
+        messages: u32,
+    },
 }
 
 impl Scenario {
@@ -38,10 +43,12 @@ impl Scenario {
         }
         match self {
             Self::Kafka(load) => Box::pin(kafka::measure(load, directory)).await,
-            Self::KafkaBacklog { url } => Box::pin(kafka::measure_backlog(url, directory)).await,
+            Self::KafkaBacklog { url, messages } => {
+                Box::pin(kafka::measure_backlog(url, messages, directory)).await
+            }
             Self::KafkaKeys => Box::pin(kafka::measure_keys(directory)).await,
             Self::Nats(load) => Box::pin(nats::measure(load, directory)).await,
-            Self::NatsBacklog => Box::pin(nats::measure_backlog(directory)).await,
+            Self::NatsBacklog { messages } => Box::pin(nats::measure_backlog(messages, directory)).await,
         }
     }
 }

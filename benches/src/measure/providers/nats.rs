@@ -18,7 +18,6 @@ use crate::measure::programs::Server;
 
 /// The name of the loop's stream, subject and consumer.
 const NAME: &str = "loop";
-const BACKLOG_MESSAGES: u32 = 50_000;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     ensure!(load.shape.url.is_none(), "the `async-nats` loop does not support --url");
@@ -31,13 +30,13 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     Ok(result)
 }
 
-pub(super) async fn measure_backlog(directory: &Path) -> Result<Value> {
+pub(super) async fn measure_backlog(messages: u32, directory: &Path) -> Result<Value> {
     let server = Server::start_nats(1, false, directory)?.remove(0);
-    let backlog = Backlog::fill(&server.url, "listener", BACKLOG_MESSAGES, false).await?;
+    let backlog = Backlog::fill(&server.url, "listener", messages, false).await?;
     let listener = backlog.drain(backlog.listener("listener")).await?;
 
     let consumer = Box::pin(create_consumer(&server.url)).await?;
-    let backlog = Backlog::fill(&server.url, NAME, BACKLOG_MESSAGES, false).await?;
+    let backlog = Backlog::fill(&server.url, NAME, messages, false).await?;
     let receiver =
         tokio::spawn(consume(consumer.messages().await?, move |payload| backlog.record_json(payload)));
     let by_hand = tokio::select! {
