@@ -94,7 +94,8 @@ struct Contents {
     /// The subscriptions whose next subscriber would discard the backlog if the settings were wrong.
     trusted: BTreeSet<String>,
     facts: Vec<Fact>,
-    prepared: Vec<String>,
+    /// Each prepared branch, with the messages that it has acknowledged.
+    prepared: Vec<(String, Vec<StoredId>)>,
     producers: Vec<String>,
     /// The number of reads that failed.
     errors: usize,
@@ -125,7 +126,7 @@ impl Contents {
             }
         }
         for branch in recovered.prepared {
-            contents.prepared.push(format!("{:?} {:?}", branch.xid, branch.acknowledged));
+            contents.prepared.push((format!("{:?}", branch.xid), branch.acknowledged));
             listed.extend(branch.sends);
         }
         let (sender, result) = mpsc::channel();
@@ -276,7 +277,11 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
     // One record has up to three recipients.
     assert!(missing.iter().all(|id| id - missing[0] < 3), "{missing:?}");
     assert!(missing.is_empty() || !report.lost.is_empty(), "the loss of {missing:?} was not reported");
-    assert_eq!((&found.subscriptions, &found.prepared), (&expected.subscriptions, &expected.prepared));
+    let mut prepared = expected.prepared.clone();
+    for (_, acknowledged) in &mut prepared {
+        acknowledged.retain(|id| !missing.contains(&id.0));
+    }
+    assert_eq!((&found.subscriptions, &found.prepared), (&expected.subscriptions, &prepared));
     let facts = expected.facts.iter().filter(|it| it.message.is_none_or(|id| !missing.contains(&id.0)));
     assert_eq!(found.facts, Vec::from_iter(facts.cloned()));
     if !is_noted("index page") {
