@@ -89,6 +89,11 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Larger forms of tests that `interop` runs.
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
+    // Scenarios that `interop` runs on another server.
+    "checkout_saga_completes_on_kafka",
+    "each_order_has_one_outcome_with_two_processes_on_rabbitmq",
+    "saga_scenarios_pass_on_mariadb",
+    "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
     // Compiles the framework a second time.
     "macro_diagnostics_match_snapshots",
     // A real schema registry.
