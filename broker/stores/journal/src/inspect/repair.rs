@@ -264,7 +264,7 @@ fn expand_pages(
         match index.dissolve(&[key]) {
             Ok(()) => {}
             Err(StoreError::Corrupt { .. } | StoreError::Io(_)) => {
-                corrupt.push(CorruptPage::new(key, summary))
+                corrupt.push(CorruptPage::new(key, summary));
             }
             Err(error) => {
                 return Err(OpenError::io(&view.directory.journal())(io::Error::other(error)).into());

@@ -1,5 +1,7 @@
 //! Runs random histories of owners against one partition.
 
+use std::collections::BTreeSet;
+
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use proptest::sample::Index;
