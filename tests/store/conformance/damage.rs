@@ -60,7 +60,9 @@ fn filled(is_closed: bool) -> SimFileSystem {
         store.compact();
         store.step();
     };
-    round(ROUNDS[0]).into_iter().for_each(|batch| write(&store, batch));
+    for batch in round(ROUNDS[0]) {
+        write(&store, batch);
+    }
     write(&store, vec![publish(70)]);
     for id in 80..85 {
         write(&store, vec![send_message(id, Arc::new(Message::from_bytes(vec![0; 60_000]))), ack(id)]);
@@ -70,7 +72,9 @@ fn filled(is_closed: bool) -> SimFileSystem {
         store.checkpoint().unwrap();
     }
     assert!(!disk.paths().iter().any(|path| path.ends_with("0000000000000000.journal")));
-    round(ROUNDS[1]).into_iter().for_each(|batch| write(&store, batch));
+    for batch in round(ROUNDS[1]) {
+        write(&store, batch);
+    }
     maintain();
     dispatch(&opened);
     if is_closed {
