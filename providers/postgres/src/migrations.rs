@@ -7,7 +7,16 @@ use crate::failure::Failure;
 use crate::settings::{Settings, check_schema, in_schema};
 
 /// The script of each version, which also records that version. A released one never changes.
-const VERSIONS: &[&str] = &[include_str!("../migrations/1.sql")];
+const VERSIONS: &[&str] = &[concat!(
+    include_str!("../sql/tables/1.sql"),
+    include_str!("../sql/routines/sending.sql"),
+    include_str!("../sql/routines/delays.sql"),
+    include_str!("../sql/routines/claims.sql"),
+    include_str!("../sql/routines/browsing.sql"),
+    include_str!("../sql/routines/leases.sql"),
+    include_str!("../sql/routines/housekeeping.sql"),
+    include_str!("../sql/routines/planner.sql"),
+)];
 
 /// The lock is the one that Corriere's other tables are migrated under, because they may be in the same new schema.
 const BEGIN: &str = "BEGIN; SELECT pg_advisory_xact_lock(hashtext('corriere_schema'))";

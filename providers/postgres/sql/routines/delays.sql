@@ -1,0 +1,75 @@
+-- SCHEDULED MESSAGES
+
+CREATE FUNCTION corriere.queue_ms_until(p_time timestamptz) RETURNS bigint LANGUAGE sql AS $$
+    SELECT ceil(date_part('epoch', p_time - clock_timestamp()) * 1000)::bigint
+$$;
+
+-- Returns the scheduled messages that match, earliest first. A null matches everything.
+CREATE FUNCTION corriere.queue_scheduled(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
+RETURNS TABLE (id bigint, due_ms bigint, body bytea) LANGUAGE plpgsql AS $$
+#variable_conflict use_column
+DECLARE
+    v_ids bigint[];
+BEGIN
+    IF p_job_id IS NOT NULL THEN
+        v_ids := ARRAY (SELECT id FROM corriere.queue_messages WHERE job_id = p_job_id);
+    ELSIF p_destination IS NOT NULL THEN
+        v_ids := ARRAY (
+            SELECT id FROM corriere.queue_messages
+            WHERE queue IN (p_destination, 'topics') AND state IN ('scheduled', 'retrying')
+        );
+    ELSE
+        v_ids := ARRAY (SELECT id FROM corriere.queue_messages WHERE state IN ('scheduled', 'retrying'));
+    END IF;
+    RETURN QUERY
+        SELECT * FROM (
+            SELECT id, (extract(epoch FROM due_at) * 1000)::bigint AS due_ms, body FROM corriere.queue_messages
+            WHERE id = ANY (v_ids) AND scheduled_for = coalesce(p_destination, scheduled_for) AND due_at > now()
+        ) AS message
+        WHERE due_ms BETWEEN coalesce(p_from_ms, due_ms) AND coalesce(p_until_ms, due_ms)
+        ORDER BY due_ms;
+END $$;
+
+-- Deletes what `queue_scheduled` selects, and returns the number of messages.
+CREATE FUNCTION corriere.queue_cancel(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
+RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
+DECLARE
+    v_count bigint;
+BEGIN
+    DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
+        SELECT id FROM corriere.queue_scheduled(p_destination, p_job_id, p_from_ms, p_until_ms)
+    ));
+    GET DIAGNOSTICS v_count = ROW_COUNT;
+    RETURN v_count;
+END $$;
+
+-- Ends the delays of a queue that are over. Returns the lowest id that has become ready, the number of replaced
+-- messages, and the time until the next delay ends.
+CREATE FUNCTION corriere.queue_end_delays(p_queue text, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint)
+LANGUAGE plpgsql AS $$
+DECLARE
+    v_now timestamptz := clock_timestamp();
+    v_message record;
+BEGIN
+    replaced := 0;
+    FOR v_message IN
+        SELECT id, state, replace_key FROM corriere.queue_messages
+        WHERE queue = p_queue AND state IN ('scheduled', 'retrying') AND due_at <= v_now
+        ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
+    LOOP
+        IF v_message.state = 'retrying' THEN
+            UPDATE corriere.queue_messages SET state = 'ready', due_at = NULL WHERE id = v_message.id;
+            lowest := least(lowest, v_message.id);
+            CONTINUE;
+        END IF;
+        -- With its new id, the message would seem to be the latest of its key.
+        IF v_message.replace_key IS NOT NULL THEN
+            replaced := replaced + cardinality(corriere.queue_drop_replaced(ARRAY[v_message.id]));
+        END IF;
+        UPDATE corriere.queue_messages
+        SET id = DEFAULT, state = 'ready', enqueued_at = due_at, due_at = NULL, scheduled_for = NULL, job_id = NULL
+        WHERE id = v_message.id;
+    END LOOP;
+    SELECT corriere.queue_ms_until(due_at) INTO next_ms FROM corriere.queue_messages
+    WHERE queue = p_queue AND state IN ('scheduled', 'retrying') ORDER BY due_at LIMIT 1;
+END $$;

@@ -1,0 +1,69 @@
+-- HOUSEKEEPING
+
+-- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends.
+CREATE FUNCTION corriere.queue_poll(p_queues text[], OUT lapsed bigint[], OUT first_ids bigint[], OUT delays_ms bigint[])
+LANGUAGE plpgsql AS $$
+BEGIN
+    lapsed := corriere.queue_lapsed_clients();
+    SELECT
+        array_agg((SELECT min(first_id) FROM corriere.queue_heads(name, 0))),
+        array_agg((
+            SELECT corriere.queue_ms_until(due_at) FROM corriere.queue_messages
+            WHERE queue = name AND state IN ('scheduled', 'retrying') ORDER BY due_at LIMIT 1
+        ))
+    INTO first_ids, delays_ms FROM unnest(p_queues) AS name;
+END $$;
+
+-- Publishes scheduled messages of topics that are due, and returns the topic of each.
+CREATE FUNCTION corriere.queue_publish_due() RETURNS SETOF text LANGUAGE plpgsql AS $$
+DECLARE
+    v_message corriere.queue_messages;
+BEGIN
+    -- One process at a time, so that the copies keep their order.
+    PERFORM corriere.queue_lock('topics', true);
+    FOR v_message IN
+        SELECT * FROM corriere.queue_messages
+        WHERE queue = 'topics' AND state IN ('scheduled', 'retrying') AND due_at <= now()
+        ORDER BY due_at, id LIMIT 1000 FOR UPDATE SKIP LOCKED
+    LOOP
+        DELETE FROM corriere.queue_messages WHERE id = v_message.id;
+        PERFORM corriere.queue_fan_out(v_message.scheduled_for, v_message.body, v_message.priority, v_message.group_key);
+        RETURN NEXT v_message.scheduled_for;
+    END LOOP;
+END $$;
+
+-- Counts the messages that wait for a consumer, up to a million, and returns the age of the oldest.
+CREATE FUNCTION corriere.queue_measure(p_queue text, OUT messages bigint, OUT oldest_ms bigint) LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(enqueued_at)) * 1000, 0)
+    INTO messages, oldest_ms FROM (
+        SELECT enqueued_at FROM corriere.queue_messages
+        WHERE queue = p_queue AND state = 'parked'
+        UNION ALL
+        SELECT enqueued_at FROM corriere.queue_messages WHERE queue = p_queue AND state = 'ready'
+        LIMIT 1000000
+    ) AS waiting;
+END $$;
+
+-- Deletes expired duplicate ids, and the messages that a transaction committed after their subscription or temporary
+-- queue had been deleted. Returns whether there is more to delete.
+CREATE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    -- The names of ordinary queues sort before all others.
+    v_queue text := 'subscription:';
+    v_count bigint;
+BEGIN
+    LOOP
+        SELECT queue INTO v_queue FROM corriere.queue_messages
+        WHERE state = 'ready' AND queue > v_queue ORDER BY queue LIMIT 1;
+        EXIT WHEN NOT FOUND;
+        IF NOT corriere.queue_exists(v_queue) THEN
+            PERFORM corriere.queue_purge(v_queue);
+        END IF;
+    END LOOP;
+    DELETE FROM corriere.queue_duplicate_ids WHERE digest = ANY (ARRAY (
+        SELECT digest FROM corriere.queue_duplicate_ids WHERE expires_at < now() LIMIT 10000 FOR UPDATE SKIP LOCKED
+    ));
+    GET DIAGNOSTICS v_count = ROW_COUNT;
+    RETURN v_count = 10000;
+END $$;

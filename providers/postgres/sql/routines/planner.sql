@@ -1,0 +1,15 @@
+-- These settings last for one call. They leave the planner only index scans and nested loops, whatever the statistics say.
+DO $$
+DECLARE
+    v_function text;
+BEGIN
+    FOREACH v_function IN ARRAY ARRAY [
+        'exists', 'fan_out', 'replace', 'drop_replaced', 'acknowledge', 'scheduled', 'cancel', 'end_delays', 'has_turn',
+        'settle', 'claim', 'unpark', 'contents', 'read', 'remove', 'purge', 'end_consumer', 'poll', 'publish_due',
+        'measure', 'sweep'
+    ] LOOP
+        EXECUTE 'ALTER FUNCTION corriere.queue_' || v_function || ' SET plan_cache_mode = force_generic_plan '
+            'SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off '
+            'SET enable_sort = off SET jit = off SET max_parallel_workers_per_gather = 0';
+    END LOOP;
+END $$;

@@ -1,0 +1,144 @@
+-- SENDING
+
+-- Stores one message. 0 or an empty value stands for "none", because not every caller can bind a null. Returns
+-- `stored`, `replaced`, `duplicate`, `no_subscriber` or `no_destination`.
+CREATE FUNCTION corriere.queue_send(
+    p_destination text, p_body bytea, p_priority bigint, p_group_key bigint, p_replace_key bytea,
+    p_duplicate_id bytea, p_delay_ms bigint, p_job_id text
+) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    -- `queue_renew` relies on a transaction having its own id before it takes that of a message.
+    v_transaction xid8 := pg_current_xact_id();
+    v_is_topic boolean := p_destination LIKE 'topic:%' OR p_destination LIKE 'temp-topic:%';
+    v_outcome text := 'stored';
+BEGIN
+    IF p_destination LIKE 'temp-%' THEN
+        IF NOT corriere.queue_exists(p_destination) THEN
+            RETURN 'no_destination';
+        END IF;
+    END IF;
+    IF p_duplicate_id <> '' THEN
+        INSERT INTO corriere.queue_duplicate_ids AS known VALUES (p_duplicate_id, now() + interval '24 hours')
+        ON CONFLICT (digest) DO UPDATE SET expires_at = excluded.expires_at WHERE known.expires_at < now();
+        IF NOT FOUND THEN
+            RETURN 'duplicate';
+        END IF;
+    END IF;
+    IF p_replace_key <> '' THEN
+        IF corriere.queue_replace(p_replace_key) THEN
+            v_outcome := 'replaced';
+        END IF;
+    END IF;
+
+    IF p_delay_ms > 0 THEN
+        INSERT INTO corriere.queue_messages
+            (queue, state, priority, group_key, replace_key, body, due_at, scheduled_for, job_id)
+        VALUES (
+            CASE WHEN v_is_topic THEN 'topics' ELSE p_destination END, 'scheduled', p_priority,
+            nullif(p_group_key, 0), nullif(p_replace_key, ''), p_body,
+            clock_timestamp() + p_delay_ms * interval '1 millisecond', p_destination, p_job_id
+        );
+    ELSIF NOT v_is_topic THEN
+        INSERT INTO corriere.queue_messages (queue, state, priority, group_key, replace_key, body)
+        VALUES (p_destination, 'ready', p_priority, nullif(p_group_key, 0), nullif(p_replace_key, ''), p_body);
+    ELSIF NOT corriere.queue_fan_out(p_destination, p_body, p_priority, nullif(p_group_key, 0)) THEN
+        v_outcome := 'no_subscriber';
+    END IF;
+    RETURN v_outcome;
+END $$;
+
+-- Returns whether a temporary destination or the queue of a subscription exists.
+CREATE FUNCTION corriere.queue_exists(p_queue text) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM corriere.queue_temporaries WHERE destination = p_queue)
+        OR EXISTS (SELECT FROM corriere.queue_subscriptions WHERE queue = p_queue);
+END $$;
+
+CREATE FUNCTION corriere.queue_fan_out(p_topic text, p_body bytea, p_priority bigint, p_group_key bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO corriere.queue_messages (queue, state, priority, group_key, body)
+    SELECT queue, 'ready', p_priority, p_group_key, p_body FROM (
+        SELECT queue FROM corriere.queue_subscriptions WHERE topic = p_topic
+        UNION ALL
+        SELECT queue FROM corriere.queue_subscriptions WHERE pattern IS NOT NULL AND p_topic ~ pattern
+    ) AS subscription;
+    RETURN FOUND;
+END $$;
+
+-- Deletes the waiting messages with a key, as far as that needs no waiting and cannot strand a parked message.
+-- `queue_drop_replaced` catches the others before they are delivered.
+CREATE FUNCTION corriere.queue_replace(p_key bytea) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    -- At a higher level, a claim since the snapshot would abort the application's transaction.
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RETURN false;
+    END IF;
+    DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
+        SELECT id FROM corriere.queue_messages
+        WHERE replace_key = p_key AND consumer IS NULL AND (group_key IS NULL OR job_id IS NOT NULL)
+        FOR UPDATE SKIP LOCKED
+    ));
+    RETURN FOUND;
+END $$;
+
+-- Deletes those of the given messages for which a later one with the same key is waiting, and returns their groups. One
+-- that is claimed replaces nothing: its handler may have started before the earlier message was committed.
+CREATE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE
+    v_groups bigint[];
+BEGIN
+    WITH dropped AS (
+        DELETE FROM corriere.queue_messages AS message
+        WHERE id = ANY (p_ids) AND id + 0 < (
+            SELECT max(id + 0) FROM corriere.queue_messages WHERE replace_key = message.replace_key AND consumer IS NULL
+        )
+        RETURNING group_key
+    )
+    SELECT coalesce(array_agg(group_key), '{}') INTO v_groups FROM dropped;
+    RETURN v_groups;
+END $$;
+
+-- Deletes a consumed message. Returns false if the consumer has lost it. The consumer's next exchange, or else its
+-- end, lets the message's group continue.
+CREATE FUNCTION corriere.queue_acknowledge(p_id bigint, p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    DELETE FROM corriere.queue_messages WHERE id = p_id AND consumer = p_consumer;
+    RETURN FOUND;
+END $$;
+
+-- Applies acknowledgements and sends together, and returns the outcome of each send.
+CREATE FUNCTION corriere.queue_commit(
+    p_ids bigint[], p_consumers bigint[], p_destinations text[], p_bodies bytea[], p_priorities bigint[],
+    p_group_keys bigint[], p_replace_keys bytea[], p_duplicate_ids bytea[], p_delays_ms bigint[], p_job_ids text[]
+) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
+BEGIN
+    FOR i IN 1 .. cardinality(p_ids) LOOP
+        IF NOT corriere.queue_acknowledge(p_ids[i], p_consumers[i]) THEN
+            RAISE 'the lease on message % has ended', p_ids[i] USING ERRCODE = 'CQ001';
+        END IF;
+    END LOOP;
+    RETURN ARRAY (
+        SELECT corriere.queue_send(destination, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
+        FROM unnest(
+            p_destinations, p_bodies, p_priorities, p_group_keys, p_replace_keys, p_duplicate_ids, p_delays_ms, p_job_ids
+        ) AS message (destination, body, priority, group_key, replace_key, duplicate_id, delay_ms, job_id)
+    );
+END $$;
+
+-- Sends `p_notifications[i]` if `p_transactions[i]` is 0 or has committed. Returns the transactions that are still open.
+CREATE FUNCTION corriere.queue_announce(p_notifications text[], p_transactions bigint[])
+RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE
+    v_snapshot pg_snapshot := pg_current_snapshot();
+    v_open bigint[] := '{}';
+BEGIN
+    FOR i IN 1 .. cardinality(p_notifications) LOOP
+        IF p_transactions[i] = 0 OR pg_visible_in_snapshot(p_transactions[i]::text::xid8, v_snapshot) THEN
+            PERFORM pg_notify('corriere', p_notifications[i]);
+        ELSE
+            v_open := v_open || p_transactions[i];
+        END IF;
+    END LOOP;
+    RETURN v_open;
+END $$;

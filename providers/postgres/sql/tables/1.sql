@@ -1,0 +1,114 @@
+-- Version 1 of the queues of Corriere.
+--
+-- Each operation is a function, because a function takes a new snapshot after each lock within one round trip, and
+-- can fix the planner's settings without changing the session.
+
+-- TABLES
+
+CREATE TABLE corriere.queue_versions (version integer PRIMARY KEY);
+
+-- A connection of an application, with the lease that covers all that it holds.
+CREATE TABLE corriere.queue_clients (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    process bigint NOT NULL,
+    client_id text UNIQUE,
+    renewed_at timestamptz NOT NULL,
+    lease interval NOT NULL,
+    has_ended boolean NOT NULL DEFAULT false
+);
+
+-- A client's use of one queue. Its id is the token that fences acknowledgements.
+CREATE TABLE corriere.queue_consumers (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    client bigint NOT NULL REFERENCES corriere.queue_clients,
+    queue text COLLATE "C" NOT NULL,
+    is_exclusive boolean NOT NULL,
+    is_ordered boolean NOT NULL,
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+CREATE INDEX ON corriere.queue_consumers (queue);
+CREATE INDEX ON corriere.queue_consumers (client);
+
+-- A subscription is a queue that gets a copy of each message of its topic. A new one never reuses a queue.
+CREATE TABLE corriere.queue_subscriptions (
+    name text COLLATE "C" PRIMARY KEY,
+    queue text COLLATE "C" NOT NULL UNIQUE,
+    topic text COLLATE "C" NOT NULL,
+    -- A regular expression, if the topic has wildcards.
+    pattern text,
+    filter text NOT NULL,
+    is_durable boolean NOT NULL
+);
+CREATE INDEX ON corriere.queue_subscriptions (topic);
+CREATE INDEX ON corriere.queue_subscriptions (pattern) WHERE pattern IS NOT NULL;
+
+CREATE TABLE corriere.queue_temporaries (
+    destination text COLLATE "C" PRIMARY KEY,
+    client bigint NOT NULL REFERENCES corriere.queue_clients
+);
+CREATE INDEX ON corriere.queue_temporaries (client);
+
+CREATE TABLE corriere.queue_duplicate_ids (digest bytea PRIMARY KEY, expires_at timestamptz NOT NULL);
+CREATE INDEX ON corriere.queue_duplicate_ids (expires_at);
+
+CREATE TYPE corriere.queue_state AS ENUM (
+    'scheduled', -- Sent with a delay. It gets a new id, at the end of its queue, when it is due.
+    'ready',
+    'parked',    -- A claim has found it behind another message of its group, and no claim reads it again.
+    'claimed',
+    'retrying'   -- Failed. It keeps its id, and holds back its group until it is due.
+);
+
+-- Ids must increase across sessions, so none are cached.
+CREATE SEQUENCE corriere.queue_message_ids CACHE 1;
+
+CREATE TABLE corriere.queue_messages (
+    id bigint PRIMARY KEY DEFAULT nextval('corriere.queue_message_ids'),
+    -- The hash of the message's group.
+    group_key bigint,
+    consumer bigint,
+    enqueued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    -- The end of a delay. A ready or claimed message has one if later messages must wait for its retry.
+    due_at timestamptz,
+    state corriere.queue_state NOT NULL,
+    failures integer NOT NULL DEFAULT 0,
+    priority smallint NOT NULL,
+    -- 1: redelivered. 2: has failed a conversion. 4: was held by a process that died. 8: a handler has it.
+    flags smallint NOT NULL DEFAULT 0,
+    -- Such as `queue://orders`. The scheduled messages of all topics wait in `topics`.
+    queue text COLLATE "C" NOT NULL,
+    -- The destination and the id for cancelling, while the message is scheduled.
+    scheduled_for text COLLATE "C",
+    job_id text COLLATE "C",
+    replace_key bytea,
+    body bytea NOT NULL
+) WITH (
+    -- The share of dead rows says nothing here: a claim passes them however long the backlog is.
+    autovacuum_vacuum_scale_factor = 0,
+    autovacuum_vacuum_threshold = 10000,
+    autovacuum_vacuum_cost_delay = 0,
+    vacuum_index_cleanup = on,
+    -- Truncation takes a lock that would stop all queues.
+    vacuum_truncate = off
+);
+
+-- The table is empty at one moment and huge at the next, so its statistics mean nothing. Each query below is therefore
+-- written so that only one index can answer it. That is the reason for conditions such as `a >= x AND a <= x`, and for
+-- `id + 0`: with the plain form, the planner may walk the primary key instead.
+CREATE INDEX queue_messages_ready ON corriere.queue_messages (queue, priority, id) WHERE state = 'ready';
+CREATE INDEX queue_messages_waiting_in_group ON corriere.queue_messages (queue, group_key, id)
+    WHERE state IN ('ready', 'parked') AND group_key IS NOT NULL;
+CREATE INDEX queue_messages_parked ON corriere.queue_messages (queue) WHERE state = 'parked';
+-- A claim changes `consumer`. If it changed no column of this index, each full page would be searched for old versions.
+CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key, consumer)
+    WHERE state IN ('claimed', 'retrying');
+CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, due_at, id) WHERE state IN ('scheduled', 'retrying');
+CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
+CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
+
+-- For operators. It reads the whole table.
+CREATE VIEW corriere.queue_backlog AS
+    SELECT queue, state, count(*) AS messages, now() - min(enqueued_at) AS oldest
+    FROM corriere.queue_messages GROUP BY queue, state;
+
+INSERT INTO corriere.queue_versions VALUES (1);
