@@ -1,7 +1,7 @@
 -- BROWSING AND DELETING
 
 -- Returns every message of a queue.
-CREATE FUNCTION corriere.queue_contents(p_queue text)
+CREATE OR REPLACE FUNCTION corriere.queue_contents(p_queue text)
 RETURNS TABLE (id bigint, priority smallint, state corriere.queue_state)
 LANGUAGE plpgsql AS $$
 #variable_conflict use_column
@@ -21,13 +21,13 @@ BEGIN
 END $$;
 
 -- Returns those of the given messages that still exist, in the given order.
-CREATE FUNCTION corriere.queue_read(p_ids bigint[]) RETURNS SETOF corriere.queue_messages LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_read(p_ids bigint[]) RETURNS SETOF corriere.queue_messages LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY SELECT * FROM corriere.queue_messages WHERE id = ANY (p_ids) ORDER BY array_position(p_ids, id);
 END $$;
 
 -- Deletes a message that no consumer has, and returns whether it did. The next one of its group takes its place.
-CREATE FUNCTION corriere.queue_remove(p_queue text, p_id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_remove(p_queue text, p_id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_group bigint;
 BEGIN
@@ -44,7 +44,7 @@ BEGIN
 END $$;
 
 -- Deletes every message of a queue, and returns their number.
-CREATE FUNCTION corriere.queue_purge(p_queue text) RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_purge(p_queue text) RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_count bigint;
 BEGIN

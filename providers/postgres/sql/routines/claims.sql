@@ -4,7 +4,7 @@
 -- decides about a group holds the exclusive lock of its queue, so parking cannot race with unparking. A queue without
 -- groups needs only the shared lock, which keeps a consumer from ending during its claim.
 
-CREATE FUNCTION corriere.queue_lock(p_queue text, p_is_exclusive boolean) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_lock(p_queue text, p_is_exclusive boolean) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     v_key bigint := hashtextextended('corriere' || p_queue, 0);
 BEGIN
@@ -16,7 +16,7 @@ BEGIN
 END $$;
 
 -- Fails if a consumer has ended. Returns false if it must leave the queue to another one for now.
-CREATE FUNCTION corriere.queue_has_turn(p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_has_turn(p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     v_me record;
     v_other record;
@@ -50,7 +50,7 @@ END $$;
 
 -- Deletes the messages `p_consumed`, and stores the new state of the messages `p_ids`. Ignores those that the consumer
 -- no longer has. Returns the lowest id that has become ready.
-CREATE FUNCTION corriere.queue_settle(
+CREATE OR REPLACE FUNCTION corriere.queue_settle(
     p_consumer bigint, p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[],
     p_delays_ms bigint[]
 ) RETURNS bigint LANGUAGE plpgsql AS $$
@@ -79,7 +79,7 @@ END $$;
 
 -- Makes the first `p_count` waiting messages of each group ready, if the very first is parked and nobody but
 -- `p_consumer` holds the group. Returns the lowest id that has become ready.
-CREATE FUNCTION corriere.queue_unpark(p_queue text, p_consumer bigint, p_groups bigint[], p_count integer)
+CREATE OR REPLACE FUNCTION corriere.queue_unpark(p_queue text, p_consumer bigint, p_groups bigint[], p_count integer)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_ids bigint[];
@@ -121,7 +121,7 @@ END $$;
 
 -- Returns those of the ready messages `p_ids`, whose groups are `p_groups`, that a consumer may claim: the ungrouped
 -- ones, and up to `p_group_limit` from the head of each group that is neither busy nor held by somebody else.
-CREATE FUNCTION corriere.queue_claimable(
+CREATE OR REPLACE FUNCTION corriere.queue_claimable(
     p_queue text, p_consumer bigint, p_ids bigint[], p_groups bigint[], p_busy_groups bigint[], p_group_limit integer
 ) RETURNS bigint[] LANGUAGE plpgsql AS $$
 BEGIN
@@ -153,7 +153,7 @@ BEGIN
 END $$;
 
 -- Returns the lowest id from `p_floor` on of each priority that has ready messages.
-CREATE FUNCTION corriere.queue_heads(p_queue text, p_floor bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_heads(p_queue text, p_floor bigint)
 RETURNS TABLE (level smallint, first_id bigint) LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY
@@ -166,7 +166,7 @@ END $$;
 
 -- Claims up to `p_limit` messages or about 4 MiB, and parks the messages that it has to pass. `lowest` is the lowest
 -- id that may be ready afterwards. Without `has_groups`, it stops at the first group that it meets.
-CREATE FUNCTION corriere.queue_claim(
+CREATE OR REPLACE FUNCTION corriere.queue_claim(
     p_queue text, p_consumer bigint, p_floor bigint, p_limit integer, p_busy_groups bigint[], p_group_limit integer,
     INOUT has_groups boolean, OUT has_more boolean, OUT lowest bigint, OUT replaced bigint,
     OUT ids bigint[], OUT group_keys bigint[], OUT failure_counts integer[], OUT flag_sets smallint[],
@@ -279,7 +279,7 @@ END $$;
 --
 -- `p_freed_groups` are the groups in which the consumer has settled a message, or for which it has room again. Ready
 -- messages below `floor_id` are not claimed. The result is the lowest id that may still be ready, or null.
-CREATE PROCEDURE corriere.queue_exchange(
+CREATE OR REPLACE PROCEDURE corriere.queue_exchange(
     p_queue text, p_consumer bigint,
     p_consumed bigint[], p_ids bigint[], p_states text[], p_failures integer[], p_flags smallint[], p_delays_ms bigint[],
     p_freed_groups bigint[], p_busy_groups bigint[], p_limit integer, p_group_limit integer,

@@ -1,11 +1,11 @@
 -- SCHEDULED MESSAGES
 
-CREATE FUNCTION corriere.queue_ms_until(p_time timestamptz) RETURNS bigint LANGUAGE sql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_ms_until(p_time timestamptz) RETURNS bigint LANGUAGE sql AS $$
     SELECT ceil(date_part('epoch', p_time - clock_timestamp()) * 1000)::bigint
 $$;
 
 -- Returns the scheduled messages that match, earliest first. A null matches everything.
-CREATE FUNCTION corriere.queue_scheduled(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_scheduled(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
 RETURNS TABLE (id bigint, due_ms bigint, body bytea) LANGUAGE plpgsql AS $$
 #variable_conflict use_column
 DECLARE
@@ -31,7 +31,7 @@ BEGIN
 END $$;
 
 -- Deletes what `queue_scheduled` selects, and returns the number of messages.
-CREATE FUNCTION corriere.queue_cancel(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_cancel(p_destination text, p_job_id text, p_from_ms bigint, p_until_ms bigint)
 RETURNS bigint LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
 DECLARE
     v_count bigint;
@@ -45,7 +45,7 @@ END $$;
 
 -- Ends the delays of a queue that are over. Returns the lowest id that has become ready, the number of replaced
 -- messages, and the time until the next delay ends.
-CREATE FUNCTION corriere.queue_end_delays(p_queue text, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_end_delays(p_queue text, OUT lowest bigint, OUT replaced bigint, OUT next_ms bigint)
 LANGUAGE plpgsql AS $$
 DECLARE
     v_now timestamptz := clock_timestamp();

@@ -1,7 +1,7 @@
 -- HOUSEKEEPING
 
 -- Looks for work in all queues of a process: the lowest ready id of each, and the time until its next delay ends.
-CREATE FUNCTION corriere.queue_poll(p_queues text[], OUT lapsed bigint[], OUT first_ids bigint[], OUT delays_ms bigint[])
+CREATE OR REPLACE FUNCTION corriere.queue_poll(p_queues text[], OUT lapsed bigint[], OUT first_ids bigint[], OUT delays_ms bigint[])
 LANGUAGE plpgsql AS $$
 BEGIN
     lapsed := corriere.queue_lapsed_clients();
@@ -15,7 +15,7 @@ BEGIN
 END $$;
 
 -- Publishes scheduled messages of topics that are due, and returns the topic of each.
-CREATE FUNCTION corriere.queue_publish_due() RETURNS SETOF text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_publish_due() RETURNS SETOF text LANGUAGE plpgsql AS $$
 DECLARE
     v_message corriere.queue_messages;
 BEGIN
@@ -33,7 +33,7 @@ BEGIN
 END $$;
 
 -- Counts the messages that wait for a consumer, up to a million, and returns the age of the oldest.
-CREATE FUNCTION corriere.queue_measure(p_queue text, OUT messages bigint, OUT oldest_ms bigint) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_measure(p_queue text, OUT messages bigint, OUT oldest_ms bigint) LANGUAGE plpgsql AS $$
 BEGIN
     SELECT count(*), coalesce(extract(epoch FROM clock_timestamp() - min(enqueued_at)) * 1000, 0)
     INTO messages, oldest_ms FROM (
@@ -47,7 +47,7 @@ END $$;
 
 -- Deletes expired duplicate ids, and the messages that a transaction committed after their subscription or temporary
 -- queue had been deleted. Returns whether there is more to delete.
-CREATE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_sweep() RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     -- The names of ordinary queues sort before all others.
     v_queue text := 'subscription:';

@@ -1,7 +1,7 @@
 -- CLIENTS, CONSUMERS AND SUBSCRIPTIONS
 
 -- Returns the new client, or null if another one has the client id.
-CREATE FUNCTION corriere.queue_open_client(p_process bigint, p_client_id text, p_lease_ms bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_open_client(p_process bigint, p_client_id text, p_lease_ms bigint)
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_client bigint;
@@ -14,7 +14,7 @@ END $$;
 
 -- Opens a consumer of the queue `p_destination`, or of the subscription `p_name` to that topic. `consumer` is null if the
 -- subscription has another topic or filter, and is in use. `discarded` counts the messages of one that was replaced.
-CREATE FUNCTION corriere.queue_open_consumer(
+CREATE OR REPLACE FUNCTION corriere.queue_open_consumer(
     p_client bigint, p_destination text, p_name text, p_pattern text, p_filter text, p_is_durable boolean,
     p_is_exclusive boolean, p_is_ordered boolean, OUT consumer bigint, OUT source text, OUT discarded bigint
 ) LANGUAGE plpgsql AS $$
@@ -48,7 +48,7 @@ BEGIN
 END $$;
 
 -- Deletes a subscription, and returns the number of its messages, -1 if it is in use, or null if it does not exist.
-CREATE FUNCTION corriere.queue_unsubscribe(p_name text) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_unsubscribe(p_name text) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_queue text;
 BEGIN
@@ -68,7 +68,7 @@ END $$;
 -- - `lost` if it has not, so that its messages may have been seen;
 -- - `crashed` if its process has died, which costs the messages that a handler had an attempt.
 -- The consumer stays while one of its own transactions, which may be frozen, is deleting a message.
-CREATE FUNCTION corriere.queue_end_consumer(p_consumer bigint, p_ending text) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_end_consumer(p_consumer bigint, p_ending text) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     v_consumer corriere.queue_consumers;
     v_subscription text;
@@ -116,7 +116,7 @@ BEGIN
     RETURN greatest(corriere.queue_unsubscribe(v_subscription), 0);
 END $$;
 
-CREATE FUNCTION corriere.queue_delete_temporary(p_destination text) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_delete_temporary(p_destination text) RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
     DELETE FROM corriere.queue_temporaries WHERE destination = p_destination;
     RETURN corriere.queue_purge(p_destination);
@@ -124,7 +124,7 @@ END $$;
 
 -- Ends a client with all that it holds: at its own request, or else only if its lease has lapsed. Returns the numbers of
 -- messages that were deleted with its subscriptions and its temporary queues.
-CREATE FUNCTION corriere.queue_end_client(
+CREATE OR REPLACE FUNCTION corriere.queue_end_client(
     p_client bigint, p_is_own boolean, OUT unsubscribed bigint, OUT temporary bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
@@ -155,7 +155,7 @@ END $$;
 --
 -- Ids commit out of order. All ids up to `last_id` belong to transactions before `own_transaction`, so they are final
 -- once this or a later call reports an `oldest_transaction` that is not before that one.
-CREATE FUNCTION corriere.queue_renew(
+CREATE OR REPLACE FUNCTION corriere.queue_renew(
     p_clients bigint[], OUT last_id bigint, OUT own_transaction bigint, OUT oldest_transaction bigint, OUT renewed bigint[]
 ) LANGUAGE plpgsql AS $$
 BEGIN
@@ -169,7 +169,7 @@ BEGIN
     SELECT coalesce(array_agg(id), '{}') INTO renewed FROM client;
 END $$;
 
-CREATE FUNCTION corriere.queue_lapsed_clients() RETURNS bigint[] LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_lapsed_clients() RETURNS bigint[] LANGUAGE plpgsql AS $$
 BEGIN
     RETURN ARRAY (SELECT id FROM corriere.queue_clients WHERE has_ended OR renewed_at + lease < clock_timestamp());
 END $$;

@@ -2,7 +2,7 @@
 
 -- Stores one message. 0 or an empty value stands for "none", because not every caller can bind a null. Returns
 -- `stored`, `replaced`, `duplicate`, `no_subscriber` or `no_destination`.
-CREATE FUNCTION corriere.queue_send(
+CREATE OR REPLACE FUNCTION corriere.queue_send(
     p_destination text, p_body bytea, p_priority bigint, p_group_key bigint, p_replace_key bytea,
     p_duplicate_id bytea, p_delay_ms bigint, p_job_id text
 ) RETURNS text LANGUAGE plpgsql AS $$
@@ -48,13 +48,13 @@ BEGIN
 END $$;
 
 -- Returns whether a temporary destination or the queue of a subscription exists.
-CREATE FUNCTION corriere.queue_exists(p_queue text) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_exists(p_queue text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     RETURN EXISTS (SELECT FROM corriere.queue_temporaries WHERE destination = p_queue)
         OR EXISTS (SELECT FROM corriere.queue_subscriptions WHERE queue = p_queue);
 END $$;
 
-CREATE FUNCTION corriere.queue_fan_out(p_topic text, p_body bytea, p_priority bigint, p_group_key bigint)
+CREATE OR REPLACE FUNCTION corriere.queue_fan_out(p_topic text, p_body bytea, p_priority bigint, p_group_key bigint)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     INSERT INTO corriere.queue_messages (queue, state, priority, group_key, body)
@@ -68,7 +68,7 @@ END $$;
 
 -- Deletes the waiting messages with a key, as far as that needs no waiting and cannot strand a parked message.
 -- `queue_drop_replaced` catches the others before they are delivered.
-CREATE FUNCTION corriere.queue_replace(p_key bytea) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_replace(p_key bytea) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     -- At a higher level, a claim since the snapshot would abort the application's transaction.
     IF current_setting('transaction_isolation') <> 'read committed' THEN
@@ -84,7 +84,7 @@ END $$;
 
 -- Deletes those of the given messages for which a later one with the same key is waiting, and returns their groups. One
 -- that is claimed replaces nothing: its handler may have started before the earlier message was committed.
-CREATE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_drop_replaced(p_ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_groups bigint[];
 BEGIN
@@ -101,14 +101,14 @@ END $$;
 
 -- Deletes a consumed message. Returns false if the consumer has lost it. The consumer's next exchange, or else its
 -- end, lets the message's group continue.
-CREATE FUNCTION corriere.queue_acknowledge(p_id bigint, p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION corriere.queue_acknowledge(p_id bigint, p_consumer bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
     DELETE FROM corriere.queue_messages WHERE id = p_id AND consumer = p_consumer;
     RETURN FOUND;
 END $$;
 
 -- Applies acknowledgements and sends together, and returns the outcome of each send.
-CREATE FUNCTION corriere.queue_commit(
+CREATE OR REPLACE FUNCTION corriere.queue_commit(
     p_ids bigint[], p_consumers bigint[], p_destinations text[], p_bodies bytea[], p_priorities bigint[],
     p_group_keys bigint[], p_replace_keys bytea[], p_duplicate_ids bytea[], p_delays_ms bigint[], p_job_ids text[]
 ) RETURNS text[] LANGUAGE plpgsql SET lock_timeout = '3s' AS $$
@@ -127,7 +127,7 @@ BEGIN
 END $$;
 
 -- Sends `p_notifications[i]` if `p_transactions[i]` is 0 or has committed. Returns the transactions that are still open.
-CREATE FUNCTION corriere.queue_announce(p_notifications text[], p_transactions bigint[])
+CREATE OR REPLACE FUNCTION corriere.queue_announce(p_notifications text[], p_transactions bigint[])
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_snapshot pg_snapshot := pg_current_snapshot();
