@@ -122,7 +122,7 @@ async fn developer_retries_one_cause_and_opens_every_page_of_the_console() {
         .nest_service("/ops/messaging", corriere::console::router(&app))
         .with_state(app.template().unwrap());
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let urls = [format!("http://{}", socket.local_addr().unwrap()), empty.management_url().unwrap()];
+    let urls = [format!("http://{}", socket.local_addr().unwrap()), empty.console_url().unwrap()];
     let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
 
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/service-console.js");

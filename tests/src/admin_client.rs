@@ -33,31 +33,34 @@ pub fn with_console(builder: ApplicationBuilder) -> ApplicationBuilder {
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     url: String,
+    token: Option<String>,
 }
 
 impl AdminClient {
     /// Creates a client without credentials.
     #[must_use]
     pub fn new(app: &Application) -> Self {
-        Self { url: app.admin_url().unwrap() }
+        Self::at(app.admin_url().unwrap())
     }
 
-    /// Creates a client for the console on the management endpoint.
+    /// Creates a client for the console on the management endpoint. It has the token if that is a generated one.
     #[must_use]
     pub fn console(app: &Application) -> Self {
-        Self::at(format!("{}/console", app.management_url().unwrap()))
+        let link = app.console_url().unwrap_or_default();
+        let token = link.split_once("#token=").map(|(_, token)| token.to_owned());
+        Self { url: format!("{}/console", app.management_url().unwrap()), token }
     }
 
     /// Creates a client for the console at `url`.
     #[must_use]
     pub fn at(url: String) -> Self {
-        Self { url }
+        Self { url, token: None }
     }
 
     /// Returns a client that uses HTTP Basic authentication.
     #[must_use]
     pub fn as_user(&self, user: &str, password: &str) -> Self {
-        Self { url: self.url.replace("://", &format!("://{user}:{password}@")) }
+        Self::at(self.url.replace("://", &format!("://{user}:{password}@")))
     }
 
     /// Sends an HTTP request and returns the response. `line` is the method and path, such as `GET queues`. A
@@ -65,7 +68,10 @@ impl AdminClient {
     pub fn exchange(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
         let (method, path) = line.split_once(' ').unwrap();
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
-        let request = Request::builder().method(method).uri(format!("{}{prefix}{path}", self.url));
+        let mut request = Request::builder().method(method).uri(format!("{}{prefix}{path}", self.url));
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let agent = http_client::agent();
         let response = match method {

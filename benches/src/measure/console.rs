@@ -90,11 +90,13 @@ async fn start(directory: &Path) -> Result<Application> {
 }
 
 async fn get(app: &Application, path: &str) -> Result<Value> {
-    let url = app.management_url().context("the application has no console")?;
-    let address = url.trim_start_matches("http://");
+    let url = app.console_url().context("the application has no console")?;
+    let (address, token) =
+        url.trim_start_matches("http://").split_once("/console#token=").context("the link has no token")?;
     let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
-    let request =
-        format!("GET /console/api/v1/{path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!(
+        "GET /console/api/v1/{path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\nConnection: close\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     ensure!(response.starts_with("HTTP/1.1 200"), "the request for {path} failed: {response}");

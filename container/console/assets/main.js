@@ -7,7 +7,7 @@ import { listenerListPage, listenerPage } from "./pages/listeners.js";
 import { outboxPage } from "./pages/outbox.js";
 import { sagaListPage, sagaPage } from "./pages/sagas.js";
 import { session, sum } from "./parts.js";
-import { server } from "./shared/api.js";
+import { server, signIn } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { duration } from "./shared/format.js";
 import { showSignIn, startConsole } from "./shared/shell.js";
@@ -17,6 +17,17 @@ import { showTasks } from "./tasks.js";
 const failing = (items) => sum(items, (it) => it.failing);
 
 server.name = "service";
+
+/** Signs in with the token of the link that the service has logged, and takes it out of the address bar. */
+function useLink() {
+  const token = location.hash.match(/^#token=(\w+)$/)?.[1];
+  if (!token) return;
+  signIn(`Bearer ${token}`);
+  history.replaceState(null, "", "#/");
+}
+
+addEventListener("hashchange", useLink);
+useLink();
 
 startConsole({
   sections: [
@@ -42,7 +53,7 @@ startConsole({
     has_token && h("div", h("button", { onclick: showSignIn }, "Sign out")),
   ],
   signInFields: () => [
-    h("p.muted", "Enter the value of ", h("code", "management.console_token"), "."),
+    h("p.muted", "Enter the value of ", h("code", "management.console_token"), ", or open the link that the service logged when it started."),
     field("Token", "token", { required: true, type: "password", pattern: "\\s*[!-~]+\\s*", autocomplete: "current-password" }),
   ],
   authorization: ({ token }) => `Bearer ${token.trim()}`,

@@ -1,6 +1,7 @@
 //! Decides who may read and who may act, and logs the actions.
 
 use std::fmt::{self, Display};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::error::{ApiError, ApiResult};
 
 /// Guesses are not throttled, so a token must be too long to guess.
 const MIN_TOKEN_CHARS: usize = 16;
-const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
+/// The header that the page adds to its requests.
+const PAGE_HEADER: &str = "x-corriere-console";
 
 /// A user whom the application has authenticated. Its middleware lets a request into a [mounted](crate::router) console by
 /// adding this value to the request's extensions.
@@ -52,14 +54,13 @@ pub(crate) struct Caller {
 enum Identity {
     Operator(Arc<str>),
     Token,
-    Loopback,
 }
 
 impl Caller {
     pub(crate) fn operator(&self) -> Option<&str> {
         match &self.identity {
             Identity::Operator(name) => Some(name),
-            Identity::Token | Identity::Loopback => None,
+            Identity::Token => None,
         }
     }
 
@@ -85,20 +86,19 @@ impl Display for Identity {
         f.write_str(match self {
             Self::Operator(name) => name,
             Self::Token => "(token)",
-            Self::Loopback => "(loopback)",
         })
     }
 }
 
 /// The rules of `[management]` for the console.
+///
+/// A caller's address proves nothing: a proxy on the same machine is on loopback, and so is a handler that calls a URL which a
+/// customer has chosen.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     token: Option<Password>,
     is_read_only: bool,
     hosts: Vec<String>,
-    /// Whether a caller on loopback needs no credentials. That is never so in the application's router, which may be behind a
-    /// proxy on the same machine.
-    trusts_loopback: bool,
 }
 
 impl Policy {
@@ -121,19 +121,23 @@ impl Policy {
         }
     }
 
-    /// Returns the rules for a console in the application's router.
-    pub(crate) fn mounted(config: &ManagementConfig) -> Self {
+    pub(crate) fn new(config: &ManagementConfig) -> Self {
         Self {
             token: config.console_token.as_ref().map(|token| token.value.clone()),
             is_read_only: config.console_read_only,
             hosts: config.console_hosts.as_ref().map(|hosts| hosts.value.clone()).unwrap_or_default(),
-            trusts_loopback: false,
         }
     }
 
-    /// Returns the rules for a console on the management endpoint.
-    pub(crate) fn served(config: &ManagementConfig) -> Self {
-        Self { trusts_loopback: true, ..Self::mounted(config) }
+    /// Generates a token and returns it, unless one is configured.
+    pub(crate) fn generate_missing_token(&mut self) -> io::Result<Option<Password>> {
+        if self.token.is_some() {
+            return Ok(None);
+        }
+        let mut bytes = [0; 16];
+        getrandom::fill(&mut bytes).map_err(|error| io::Error::other(error.to_string()))?;
+        self.token = Some(Password(format!("{:032x}", u128::from_be_bytes(bytes)).into()));
+        Ok(self.token.clone())
     }
 
     /// Authenticates a request, before its body is read.
@@ -149,23 +153,13 @@ impl Policy {
             caller.is_read_only |= operator.is_read_only;
             return Ok(caller);
         }
-        if let Some(token) = &self.token {
-            return check_token(token, request).map(|()| caller(Identity::Token));
-        }
-        if !self.trusts_loopback || !peer.is_some_and(|peer| peer.ip().to_canonical().is_loopback()) {
+        let Some(token) = &self.token else {
             return Err(ApiError::forbidden(
                 "the request is not authenticated; add a `corriere::console::Operator` to it in the application's \
                  middleware, or set `management.console_token`",
             ));
-        }
-        let is_forwarded = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
-        if is_forwarded && self.hosts.is_empty() {
-            return Err(ApiError::forbidden(
-                "the request has come through a proxy; set `management.console_token`, or, if the proxy \
-                 authenticates its users, add its name to `management.console_hosts`",
-            ));
-        }
-        self.check_host(request).map(|()| caller(Identity::Loopback))
+        };
+        check_token(token, request).map(|()| caller(Identity::Token))
     }
 
     /// Prevents DNS rebinding. A token needs no such check, because a browser does not send it to another host name.
@@ -194,15 +188,27 @@ fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
     Err(ApiError::new(StatusCode::UNAUTHORIZED, reason))
 }
 
-/// Checks that an authenticated caller may make this request.
-pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
-    let is_action = !request.method().is_safe();
-    // Another site cannot read the answer to a GET, but it could cause the work. `none` is an address that the user has typed.
-    let is_typed = !is_action && header(request.headers(), "sec-fetch-site") == Some("none");
-    if is_cross_origin(request.headers()) && !is_typed {
+/// Refuses a request that a browser makes for another site. That site could not read the answer to a GET, but could cause the work.
+fn check_site(caller: &Caller, request: &Request) -> ApiResult<()> {
+    let headers = request.headers();
+    let is_allowed = match header(headers, "sec-fetch-site") {
+        // The user has typed the address.
+        Some("none") => request.method().is_safe(),
+        // Over plain HTTP a browser sends only `Origin`, which differs from `Host` behind a proxy that replaces the latter. Another
+        // site can add neither a token nor the page's own header without a preflight request, which the console does not grant.
+        None if caller.has_token() || headers.contains_key(PAGE_HEADER) => true,
+        _ => !is_cross_origin(headers),
+    };
+    if !is_allowed {
         return Err(ApiError::forbidden("the console does not accept cross-origin requests"));
     }
-    if !is_action {
+    Ok(())
+}
+
+/// Checks that an authenticated caller may make this request.
+pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
+    check_site(caller, request)?;
+    if request.method().is_safe() {
         return Ok(());
     }
     if caller.is_read_only {

@@ -34,7 +34,7 @@ impl Extension for Console {
     /// Always starts, because the application may mount the console later.
     async fn start(&self, startup: &Startup<'_>) -> Result<Option<Box<dyn RunningExtension>>, Error> {
         Ok(Some(Box::new(Installed {
-            mounted_policy: Policy::mounted(&startup.configuration.management),
+            mounted_policy: Policy::new(&startup.configuration.management),
             clock: startup.clock.clone(),
             started_at: Instant::now(),
             runtime: Handle::current(),

@@ -1,5 +1,6 @@
 //! Assembles a console from its page, its API and the checks that every request passes.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use corriere_config::ManagementConfig;
 use corriere_container::application::Application;
+use corriere_core::provider::Password;
 use corriere_web::{Asset, add_security_headers, asset_router, embed};
 
 use crate::access::{Caller, Policy, authorize};
@@ -83,23 +85,41 @@ pub fn router(application: &Application) -> Router {
 /// The console on the management endpoint, which answers before the application has started.
 #[doc(hidden)]
 #[derive(Debug)]
-pub struct ServedConsole(Arc<Gate>);
+pub struct ServedConsole {
+    gate: Arc<Gate>,
+    generated_token: Option<Password>,
+}
 
 impl ServedConsole {
     /// Creates a console that answers with status 503 until [`Self::attach`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if no token is configured, and the operating system has no random numbers to generate one.
+    pub fn new(config: &ManagementConfig) -> io::Result<Self> {
+        let mut policy = Policy::new(config);
+        let generated_token = policy.generate_missing_token()?;
+        Ok(Self { gate: Arc::new(Gate { policy, service: OnceLock::new() }), generated_token })
+    }
+
+    /// Returns a link to the console at `url`, which signs in if the token is a generated one.
     #[must_use]
-    pub fn new(config: &ManagementConfig) -> Self {
-        Self(Arc::new(Gate { policy: Policy::served(config), service: OnceLock::new() }))
+    pub fn link(&self, url: &str) -> String {
+        match &self.generated_token {
+            // A browser sends the fragment to no server, so it appears in no proxy's log.
+            Some(token) => format!("{url}#token={}", token.0),
+            None => url.to_owned(),
+        }
     }
 
     /// Returns the routes, which need the peer's address as `ConnectInfo`.
     pub fn router(&self) -> Router {
-        assemble(Arc::clone(&self.0))
+        assemble(Arc::clone(&self.gate))
     }
 
     /// Makes the console show `application`.
     pub fn attach(&self, application: &Application) {
-        self.0.service.get_or_init(|| Installed::of(application).service(application));
+        self.gate.service.get_or_init(|| Installed::of(application).service(application));
     }
 }
 

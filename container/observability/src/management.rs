@@ -8,7 +8,7 @@ use corriere_container::application::{Application, Error};
 use corriere_container::extension::{Extension, Phase, Planned, RunningExtension, Startup};
 use tokio::task::JoinSet;
 
-use crate::endpoint::{self, CONSOLE_PATH};
+use crate::endpoint;
 
 /// The address of an endpoint that only `management.console` asks for.
 const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
@@ -16,13 +16,21 @@ const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHO
 /// Adds the management endpoint's address to [`Application`]. It is in the prelude.
 pub trait ManagementAccess {
     /// Returns the URL of the management endpoint, or `None` if neither `management.listen` nor `management.console` is
-    /// set. The console is at `/console` below it. If port 0 was configured, the URL has the assigned port.
+    /// set. If port 0 was configured, the URL has the assigned port.
     fn management_url(&self) -> Option<String>;
+
+    /// Returns the link to the console, or `None` unless `management.console` is set. Without `management.console_token`, the
+    /// link contains a generated token, and signs in whoever has it until this process ends.
+    fn console_url(&self) -> Option<String>;
 }
 
 impl ManagementAccess for Application {
     fn management_url(&self) -> Option<String> {
         self.extension::<Endpoint>().map(|endpoint| format!("http://{}", endpoint.address))
+    }
+
+    fn console_url(&self) -> Option<String> {
+        self.extension::<Endpoint>()?.console_url()
     }
 }
 
@@ -53,7 +61,7 @@ impl Extension for Management {
             address,
             task: JoinSet::new(),
             #[cfg(feature = "console")]
-            console: config.console.value.then(|| corriere_console::ServedConsole::new(config)),
+            console: console(config)?,
         };
         #[cfg(feature = "console")]
         let console = endpoint.console.as_ref().map(corriere_console::ServedConsole::router);
@@ -61,8 +69,8 @@ impl Extension for Management {
         let console = None;
         endpoint.task.spawn(endpoint::serve(socket, startup.health.clone(), console));
         tracing::info!("management endpoint is listening on http://{address}");
-        if config.console.value {
-            tracing::info!("the console is at http://{address}{CONSOLE_PATH}");
+        if let Some(url) = endpoint.console_url() {
+            tracing::info!("the console is at {url}");
             if !address.ip().is_loopback() {
                 tracing::warn!(
                     "the console does not use TLS; its token and the messages are sent unencrypted"
@@ -81,6 +89,18 @@ struct Endpoint {
     console: Option<corriere_console::ServedConsole>,
 }
 
+impl Endpoint {
+    #[cfg(feature = "console")]
+    fn console_url(&self) -> Option<String> {
+        Some(self.console.as_ref()?.link(&format!("http://{}{}", self.address, endpoint::CONSOLE_PATH)))
+    }
+
+    #[cfg(not(feature = "console"))]
+    fn console_url(&self) -> Option<String> {
+        None
+    }
+}
+
 #[async_trait]
 impl RunningExtension for Endpoint {
     #[cfg(feature = "console")]
@@ -96,6 +116,17 @@ impl RunningExtension for Endpoint {
     }
 }
 
+#[cfg(feature = "console")]
+fn console(config: &ManagementConfig) -> Result<Option<corriere_console::ServedConsole>, ConfigError> {
+    if !config.console.value {
+        return Ok(None);
+    }
+    corriere_console::ServedConsole::new(config).map(Some).map_err(|error| {
+        let reason = format!("cannot generate a token: {error}; set `management.console_token`");
+        invalid(&config.console.location, &reason)
+    })
+}
+
 /// Returns the address to bind and the key that asks for it, or `None` if there is no endpoint.
 fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, ConfigError> {
     let console = &config.console;
@@ -108,7 +139,7 @@ fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, Con
         return Err(invalid(location, "expected an IP address and a port, such as \"127.0.0.1:9464\""));
     };
     if console.value && config.console_token.is_none() && !address.ip().is_loopback() {
-        let reason = "anyone who can reach `management.listen` could read and discard messages; set \
+        let reason = "a generated token appears in the log, so it serves only loopback; set \
                       `management.console_token`, or listen on 127.0.0.1";
         return Err(invalid(&console.location, reason));
     }

@@ -23,7 +23,8 @@ export function path(...segments) {
 
 /** Sends a request and returns its response. A failure throws an `Error` with the server's reason and a `status`. */
 export async function exchange(method, url, body) {
-  const headers = { "Content-Type": "application/json" };
+  // The second header shows that the request is not from another site, even if a proxy replaces `Host`.
+  const headers = { "Content-Type": "application/json", "X-Corriere-Console": "1" };
   const authorization = sessionStorage.getItem(AUTHORIZATION);
   if (authorization) headers.Authorization = authorization;
   const options = { method, headers, body: JSON.stringify(body), credentials: server.credentials };

@@ -114,8 +114,8 @@ async fn run_remote(
 
 #[cfg(feature = "console")]
 fn announce_console(app: &Application) {
-    if let Some(url) = app.management_url() {
-        eprintln!("\nThe console is at {url}/console until you press Ctrl-C.");
+    if let Some(url) = app.console_url() {
+        eprintln!("\nThe console is at {url} until you press Ctrl-C.");
     }
 }
 

@@ -15,6 +15,8 @@ use super::{payments, start};
 
 const TOKEN: &str = "0123456789abcdef";
 const BEARER: (&str, &str) = ("authorization", "Bearer 0123456789abcdef");
+/// What a browser sends through a proxy that replaces `Host` with the service's address.
+const PROXIED_ORIGIN: (&str, &str) = ("origin", "http://ops.example");
 const PAUSE: &str = "POST listeners/charge/pause";
 const READS: [&str; 11] = [
     "overview",
@@ -76,19 +78,10 @@ async fn management_endpoint_has_no_console_unless_it_is_asked_to() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_sites_can_neither_read_nor_act_through_an_operators_browser() {
-    let (app, client) = start(payments().set("management.console_hosts", vec!["shop.internal"])).await;
-    for (host, expected) in
-        [("localhost:1", 200), ("[::1]:1", 200), ("Shop.Internal", 200), ("evil.example", 403)]
+    let (app, client) = start(payments()).await;
+    for header in
+        [("sec-fetch-site", "none"), ("sec-fetch-site", "cross-site"), ("sec-fetch-site", "same-site")]
     {
-        assert_eq!(status(&client, "GET listeners", &[("host", host)]), expected, "{host}");
-    }
-    for header in [
-        ("host", "evil.example"),
-        ("origin", "https://evil.example"),
-        ("origin", "null"),
-        ("sec-fetch-site", "cross-site"),
-        ("sec-fetch-site", "same-site"),
-    ] {
         assert_eq!(status(&client, PAUSE, &[header]), 403, "{header:?}");
     }
     assert_eq!(status(&client, "GET listeners/charge/pause", &[]), 405);
@@ -107,9 +100,17 @@ async fn other_sites_can_neither_read_nor_act_through_an_operators_browser() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn proxy_on_the_same_machine_does_not_pass_for_a_local_user() {
-    let (_app, client) = start(payments()).await;
-    assert_eq!(status(&client, "GET listeners", &[("x-forwarded-for", "203.0.113.7")]), 403);
+async fn caller_on_loopback_needs_the_token_of_the_logged_link() {
+    let log = LogCapture::global(Level::INFO);
+    let ((app, client), (other, _)) = (start(payments()).await, start(payments()).await);
+    let webhook = AdminClient::at(format!("{}/console", app.management_url().unwrap()));
+    let others_token = format!("Bearer {}", other.console_url().unwrap().split_once("#token=").unwrap().1);
+    assert_eq!(status(&webhook, "GET listeners", &[]), 401);
+    assert_eq!(status(&webhook, PAUSE, &[]), 401);
+    assert_eq!(status(&webhook, PAUSE, &[("authorization", &others_token)]), 401);
+    assert!(!is_paused(&app));
+    assert_eq!(log.lines_containing(&[&app.console_url().unwrap()]).len(), 1);
+    assert_eq!(status(&client, PAUSE, &[]), 204);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,9 +131,9 @@ async fn token_guards_every_route_also_on_loopback_but_not_the_health_checks() {
     for authorization in wrong {
         assert_eq!(status(&client, PAUSE, &[("authorization", authorization)]), 401, "{authorization}");
     }
-    assert_eq!(status(&client, PAUSE, &[BEARER, ("origin", "https://evil.example")]), 403);
+    assert!(!app.console_url().unwrap().contains(TOKEN));
     assert!(!is_paused(&app));
-    assert_eq!(status(&client, PAUSE, &[BEARER]), 204);
+    assert_eq!(status(&client, PAUSE, &[BEARER, PROXIED_ORIGIN]), 204);
     assert_eq!(status(&AdminClient::at(app.management_url().unwrap()), "GET /health/live", &[]), 200);
 }
 
@@ -176,11 +177,22 @@ async fn mounted_console_admits_only_whom_the_application_has_authenticated() {
     // A proxy on the same machine would make every caller look local.
     assert_eq!(status(&client, "GET listeners", &[]), 403);
     assert_eq!(status(&client, "GET listeners", &[("x-user", "guest")]), 200);
-    assert_eq!(status(&client, "GET listeners", &[("x-user", "guest"), ("host", "evil.example")]), 403);
+    for (host, expected) in
+        [("localhost:1", 200), ("[::1]:1", 200), ("Shop.Internal", 200), ("evil.example", 403)]
+    {
+        assert_eq!(
+            status(&client, "GET listeners", &[("x-user", "guest"), ("host", host)]),
+            expected,
+            "{host}"
+        );
+    }
     assert_eq!(status(&client, PAUSE, &[("x-user", "guest")]), 403);
-    assert_eq!(status(&client, PAUSE, &[("x-user", "ada.mounted"), ("sec-fetch-site", "cross-site")]), 403);
+    let ada = ("x-user", "ada.mounted");
+    for header in [("sec-fetch-site", "cross-site"), ("origin", "https://evil.example"), ("origin", "null")] {
+        assert_eq!(status(&client, PAUSE, &[ada, header]), 403, "{header:?}");
+    }
     assert!(!is_paused(&app));
-    assert_eq!(status(&client, PAUSE, &[("x-user", "ada.mounted")]), 204);
+    assert_eq!(status(&client, PAUSE, &[ada, PROXIED_ORIGIN, ("x-corriere-console", "1")]), 204);
     assert_eq!(log.lines_containing(&["ada.mounted", "pause listener `charge`"]).len(), 1);
 
     for (path, script) in [

@@ -9,7 +9,7 @@ const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { chromium } = require("playwright-core");
 
-const [base, emptyBase] = process.argv.slice(2);
+const [base, emptyLink] = process.argv.slice(2);
 const screenshots = process.env.CONSOLE_SCREENSHOTS;
 const TOKEN = "correct-horse-battery";
 const ATTACK = `"><img src=x onerror=alert()><script>alert()</script>`;
@@ -69,7 +69,7 @@ async function isInert(within) {
 }
 
 async function visitEmptyPages() {
-  await page.goto(`${emptyBase}/console/`);
+  await page.goto(emptyLink);
   await check("empty-flow", "Nothing flows yet");
   await see("Read-only");
   for (const section of ["Listeners", "Dead letters", "Jobs", "Sagas", "Outbox"]) {

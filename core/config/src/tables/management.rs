@@ -25,13 +25,13 @@ pub struct ManagementConfig {
     #[key(default = false)]
     pub console: Setting<bool>,
     /// The secret with which operators and scripts sign in to the console. It has at least 16 characters, which are
-    /// printable ASCII without spaces.
+    /// printable ASCII without spaces. Without it, `console` generates one and logs a link that signs in.
     #[key(expects = "a secret of at least 16 characters")]
     pub console_token: Option<Setting<Password>>,
     /// Whether the console refuses every action, also where the application mounts it.
     #[key(default = false)]
     pub console_read_only: bool,
-    /// The host names under which the console answers without a sign-in, besides `localhost` and IP addresses. Others
+    /// The host names under which an `Operator` is admitted, besides `localhost` and IP addresses. If set, others
     /// are refused, which prevents DNS rebinding.
     #[key(expects = "a list of host names without ports")]
     pub console_hosts: Option<Setting<Vec<String>>>,
